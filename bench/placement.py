@@ -40,7 +40,8 @@ GROUP: Final = PciGroupRef("OpaqueRef:gpus")
 _COMMANDS: Final = count()
 
 
-def _commit(pool: Pool, *events: ev.Event) -> None:
+def commit(pool: Pool, *events: ev.Event) -> None:
+    """Apply events to the pool."""
     transaction = Transaction(pool, term=pool.term, now_us=pool.time_us)
     actor = ev.Actor(ev.ActorKind.MASTER, pool.master)
     transaction.record(events, actor=actor, command_id=f"bench/{next(_COMMANDS)}", cause="bench")
@@ -66,7 +67,7 @@ def measure(pool: Pool) -> dict[str, float]:
     vm = _protected_vms(pool, hosts[1])[0]
 
     def layout() -> planner.Layout:
-        _commit(pool, ev.VmPaused(vm=vm.ref), ev.VmUnpaused(vm=vm.ref))
+        commit(pool, ev.VmPaused(vm=vm.ref), ev.VmUnpaused(vm=vm.ref))
         planner._cached_verdict.cache_clear()
         return planner.layout_of(pool).protectable_subset()
 
@@ -86,12 +87,12 @@ def measure(pool: Pool) -> dict[str, float]:
 def add_devices(pool: Pool) -> None:
     """Add the devices, the group and its users that the module's docstring describes."""
     devices = tuple(x for bus in range(FUNCTIONS) for x in simulated_card(bus))
-    _commit(pool, pev.PciGroupCreated(group=GROUP, uuid="gpus", config=PciGroupConfig()))
+    commit(pool, pev.PciGroupCreated(group=GROUP, uuid="gpus", config=PciGroupConfig()))
     for number, host in enumerate(list(pool.hosts)):
-        _commit(pool, pev.HostPciDevicesChanged(host=host, changed=devices))
+        commit(pool, pev.HostPciDevicesChanged(host=host, changed=devices))
         for x in list(present_functions(pool, host).values())[: 0 if number % 8 else GPUS]:
             address = x.device.address
-            _commit(
+            commit(
                 pool,
                 pev.PciPassthroughSet(pci=x.ref, host=host, address=address, is_enabled=True),
                 ev.FieldSet(object_class="PCI", ref=x.ref, field="PCI_group", value=GROUP),
@@ -102,7 +103,7 @@ def add_devices(pool: Pool) -> None:
 
 def _reboot_with_device(pool: Pool, vm: Vm) -> None:
     key, host, incarnation = PCI_GROUPS.key, vm.resident_on, vm.last_incarnation + 1
-    _commit(
+    commit(
         pool,
         ev.MapKeySet(object_class="VM", ref=vm.ref, field="other_config", key=key, value="gpus"),
     )
@@ -117,7 +118,7 @@ def _reboot_with_device(pool: Pool, vm: Vm) -> None:
         pci_claims=claim_devices(pool, pool.vms[vm.ref], host),
     )
     started = ev.VmStarted(vm=vm.ref, host=host, incarnation=incarnation, domid=vm.domid)
-    _commit(pool, accepted, started, ev.TaskSucceeded(task=accepted.task))
+    commit(pool, accepted, started, ev.TaskSucceeded(task=accepted.task))
 
 
 def main() -> None:

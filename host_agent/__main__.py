@@ -20,7 +20,10 @@ import traceback
 import shared.process.lean_imports  # noqa: F401 - before all that logs
 from host_agent.shell.commands.marks import MarkRequests
 from host_agent.shell.metrics.endpoint import serving_metrics
+from host_agent.shell.networks.group_filter import can_filter
+from host_agent.shell.networks.mesh import HostMesh, can_build_mesh
 from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
+from shared.protocol.guest_networks import PRIVATE_NETWORKS, SECURITY_GROUPS
 from shared.protocol.version import PROTOCOL_VERSION
 
 # isort: split
@@ -263,7 +266,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
         )
         peers.others = lambda: agent.lease.guard.others
         agent.conditions.add_source(backends.machine_probes)
-        more = _prepare_heartbeats(agent, heartbeats) + await _prepare_frame_filter(backends, agent)
+        more = _prepare_heartbeats(agent, heartbeats) + await _prepare_nics(config, backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (
             agent,
@@ -285,6 +288,12 @@ async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog
     return watchdog
 
 
+async def _prepare_nics(config: AgentConfig, backends: Backends, agent: Agent) -> list[Loop]:
+    """Restore all that protects and connects the guests' NICs, and return its loops."""
+    frame_loops = await _prepare_frame_filter(backends, agent)
+    return frame_loops + await _prepare_guest_networks(config, backends, agent)
+
+
 async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
     """Load the frame filter before any guest can start, and return its loops and the drift watch.
 
@@ -303,6 +312,37 @@ async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
         backends.drift.read_conditions = lambda: agent.conditions.conditions
         loops.append(backends.drift.run)
     return loops
+
+
+async def _prepare_guest_networks(
+    config: AgentConfig, backends: Backends, agent: Agent
+) -> list[Loop]:
+    """Restore the security groups and the mesh before any guest can start, and return their loops.
+
+    Both need the migration proxy, which is the only place where a host can prepare for an arrival.
+    """
+    networks, frames = agent.networks, backends.frame_filter
+    loops: list[Loop] = [networks.run, networks.hand_over]
+    if urlsplit(config.hypervisor_uri).scheme == "simulated":
+        agent.capabilities += (SECURITY_GROUPS, PRIVATE_NETWORKS)
+    if frames is None or not uses_migration_proxy(config):
+        return loops
+    has_filter, has_mesh = await asyncio.gather(
+        *map(asyncio.to_thread, (can_filter, can_build_mesh))
+    )
+    # A test that fails for a moment must not end the enforcement for running guests.
+    networks.groups = frames.groups
+    await frames.groups.prepare()
+    agent.capabilities += [SECURITY_GROUPS] * has_filter + [PRIVATE_NETWORKS] * has_mesh
+    mesh = HostMesh(Path(config.data_dir))
+    if has_mesh or mesh.mesh.networks:
+        networks.mesh = mesh
+        await mesh.prepare()
+        agent.conditions.add(
+            Probe(name="the tunnel", dependency=Dependency.NETWORK, check=mesh.check)
+        )
+        loops.append(mesh.repair)
+    return [*loops, frames.groups.enforce]
 
 
 async def _identify_machine(config: AgentConfig, bus: NatsBus) -> MachineIdentity:
@@ -376,6 +416,7 @@ async def _serve_requests(
             *([backends.luns.probe] if backends.luns else ()),
             *([backends.migration_checks] if backends.migration_checks else ()),
             *([x.synchronize] if (x := backends.drift or backends.frame_filter) else ()),
+            agent.networks.handle,
             may_answer=agent.lease.may_answer,
         )
         topic = Topics(config.pool).requests(config.host_uuid)
@@ -433,6 +474,7 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backe
         console_log_path=backends.console_logs.path,
         prepare_console_log=backends.console_logs.prepare,
         has_vtpm_state=backends.has_vtpm_state,
+        fetch_policy=agent.networks.refresh,
     )
     if backends.drift:
         backends.drift.load_migration_firewall = proxy.ports.apply_rules

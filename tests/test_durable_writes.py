@@ -29,6 +29,7 @@ EXEMPT: Final = {
     "writes to /proc or /sys": (
         f"{AGENT}drift/network_checks.py",
         f"{AGENT}host_console/program.py",
+        f"{AGENT}networks/conntrack.py",
         f"{AGENT}networks/enforcement.py",
         f"{AGENT}streams/packing.py",
         "shared/process/priority.py",

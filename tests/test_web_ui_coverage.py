@@ -127,6 +127,20 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "network plug": Place("Networks > Retry on", "network/networks.tsx"),
     "network destroy": Place("Networks > Delete", "network/networks.tsx"),
     "network set": ONE_TIME,
+    "security-group list, security-group show": Place(
+        "Networks > Security groups", "network/security-groups.tsx"
+    ),
+    "security-group create": Place("Networks > Add security group", "network/security-groups.tsx"),
+    "security-group add-rule, security-group remove-rule": Place(
+        "Networks > Edit", "network/security-groups.tsx"
+    ),
+    "security-group destroy": Place("Networks > Delete", "network/security-groups.tsx"),
+    "security-group set-default": Place(
+        "Networks > Default security groups of", "network/networks.tsx"
+    ),
+    "security-group add-vm, security-group remove-vm": Place(
+        "VMs > Devices > Edit interface", "vm/devices.tsx"
+    ),
     "network bridge": ON_A_MACHINE,
     # Backups and other pools
     "backup schedule": Place("Backups > Add schedule", "backups/backups.tsx"),
@@ -262,6 +276,7 @@ CONFIRMATIONS: Final = {
     "host/removal.tsx host.destroy pool.eject pool.eject_machine": "with further losses",
     "network/networks.tsx network.uninstall": "no VM is affected",
     "storage/disk-table.tsx VDI.destroy": "All data on these disks will be lost",
+    "network/security-groups.tsx security_group.destroy": "No VM or network has this group",
     "storage/disk.tsx VDI.destroy": "All data on the disk will be lost",
     "storage/panel.tsx SR.uninstall": "<DisconnectWarning losses",
     "users/users.tsx subject.destroy": "Its sessions are terminated",

@@ -132,6 +132,12 @@ CASES: Final = (
         sr plug sr0
         network create inner
         network set inner
+        security-group create ports
+        security-group add-rule ports in icmp
+        security-group remove-rule ports in icmp
+        security-group add-vm ports spare
+        security-group remove-vm ports spare
+        security-group set-default inner ports
         network destroy inner
         pci create-group cards
         pci list-groups
@@ -160,6 +166,9 @@ CASES: Final = (
         ha resume
     """),
     *_pool("""
+        security-group list
+        security-group show ports
+        security-group destroy ports
         sr scan sr0
         vm snapshot --tag tenth bulk
         vm stop --tag tenth

@@ -36,6 +36,7 @@ from host_agent.shell.lease.peers import Peers
 from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.lease.share_heartbeats import ShareHeartbeats
 from host_agent.shell.lease.storage_heartbeat import HeartbeatStore
+from host_agent.shell.networks.guest_networks import GuestNetworks
 from host_agent.shell.networks.mtu import watch_mtus
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.daemon import HypervisorDaemon
@@ -176,10 +177,9 @@ class Agent:
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
         scripts = ["post-install"] if config.postinstall_directory else []
-        self.capabilities = [*scripts, *_CAPABILITIES]
+        self.capabilities, self._guest_files = [*scripts, *_CAPABILITIES], guest_files
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
-        self._guest_files = guest_files
         self._create_loop_state()
         self._reporter, self._connecting = self._create_reporter(wall_clock), anyio.CancelScope()
         self.filesystems = FilesystemUsage(hypervisor, period_s=config.guest_period_s)
@@ -193,7 +193,8 @@ class Agent:
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
         self._generations = self._create_generations()
-        self.srs_of = self._generations.srs_of
+        self.srs_of, topic = self._generations.srs_of, self._topics.reports(config.host_uuid)
+        self.networks = GuestNetworks(bus, topic=topic, boot_id=machine.boot_id)
         self._runner, self._coordinator = self._create_command_runner(storage, luns), coordinator
         self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
         self._add_probes()
@@ -502,6 +503,7 @@ class Agent:
             stop_machine=self._stop_machine,
             volumes=self._volumes,
             generations=self._generations,
+            networks=self.networks,
             luns=luns,
             foreign_cas=self.foreign,
             departure_cleanups=self._departure_cleanups,

@@ -1,1 +1,1 @@
-import"./chunk-T7ENDECU.js";
+import"./chunk-V7N6O4WL.js";

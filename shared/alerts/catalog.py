@@ -656,6 +656,19 @@ VM_EXEMPTED_FROM_FRAME_FILTER: Final = _SECURITY.notice(
     "[may use that address](../how-to/networks.md#exempt-a-vif).",
     remedy="Check that the VM really is that server.",
 )
+VM_CONNECTION_LIMIT_REACHED: Final = _SECURITY.notice(
+    "VM_CONNECTION_LIMIT_REACHED",
+    WARNING,
+    "A NIC with security groups has as many connections as it may, so new ones were dropped.",
+    remedy="Find their source, or [raise the limit](../how-to/security-groups.md#limits).",
+)
+VM_CONNECTIONS_NOT_COPIED: Final = _SECURITY.notice(
+    "VM_CONNECTIONS_NOT_COPIED",
+    WARNING,
+    "A VM with security groups has migrated without all of its connections. One that the guest has "
+    "opened continues when the guest next sends.",
+    remedy="Check the guest's applications.",
+)
 HOST_PROTECTION_LAPSED: Final = _SECURITY.notice(
     "HOST_PROTECTION_LAPSED",
     WARNING,

@@ -42,6 +42,7 @@ from shared.protocol.guest import GuestInfo as GuestInfo
 from shared.protocol.guest import GuestLoad as GuestLoad
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
+from shared.protocol.guest_networks import AdoptConnections, PolicyRequest
 from shared.protocol.hotplug import GrowDomain as GrowDomain
 from shared.protocol.log_mark import LogMark
 from shared.protocol.machine import MachineIdentity
@@ -360,6 +361,7 @@ class HostCommand(Struct, frozen=True, kw_only=True, omit_defaults=True):
             execute a command from an earlier epoch.
         owner: The user against whose quota the host counts the command (quotas.py).
         generations: The host must find these in the SRs before it executes the command (I62).
+        needs_policy: The host must first fetch its network policy (I65).
     """
 
     command_id: str
@@ -371,6 +373,7 @@ class HostCommand(Struct, frozen=True, kw_only=True, omit_defaults=True):
     host_epoch: int = 0
     owner: str = POOL
     generations: tuple[ExpectedGeneration, ...] = ()
+    needs_policy: bool = False
 
 
 class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -596,13 +599,15 @@ class ReportBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     `boot_id` is the boot ID of the sending machine. A batch with an `sr_request` has no reports,
     and is answered with an `SrResponse`. The same holds for a `generation_request`, and its
-    `GenerationResponse`.
+    `GenerationResponse`, for a `policy_request`, and for `connections`.
     """
 
     reports: tuple[HostReport, ...]
     boot_id: str = ""
     sr_request: SrRequest | None = None
     generation_request: GenerationRequest | None = None
+    policy_request: PolicyRequest | None = None
+    connections: AdoptConnections | None = None
 
 
 class CommandBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -145,6 +145,7 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
             None within a pool, which has defined or adopted the guest itself.
         vm_ref: The VM's reference, which owns its console log.
         cache_max: The bytes that another pool has declared for the VM's metadata caches, or None.
+        needs_policy: The host must first fetch its network policy (I65).
     """
 
     vm_uuid: str
@@ -156,3 +157,4 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
     memory_max: int | None = None
     vm_ref: str = ""
     cache_max: int | None = None
+    needs_policy: bool = False

@@ -382,6 +382,12 @@ BACKUP_RATE: Final = Setting(
     default=0,
     doc="the rate limit for the backup of each VM, over all its disks; 0 is unlimited",
 )
+NIC_CONNECTIONS: Final = Setting(
+    key="nic-connections",
+    values=integer_within(Range(100, 1_000_000)),
+    default=16_384,
+    doc="the most connections that each NIC with security groups can have",
+)
 SCRUB_RATE: Final = Setting(
     key="backup-scrub-mbit",
     values=count_of("Mbit/s"),
@@ -570,6 +576,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     LOST_DISK_RETENTION,
     SITE_REPLICATION_RATE,
     BACKUP_RATE,
+    NIC_CONNECTIONS,
     SCRUB_RATE,
     PARALLEL_DISKS,
     PARALLEL_COPIES,

@@ -143,7 +143,8 @@ def test_the_loss_of_the_leader_repeats_only_its_own_vm(site: Site) -> None:
 def test_frozen_assistants_that_return_after_the_run_harm_no_backup(site: Site) -> None:
     with site.pool.session() as xenapi:  # The sockets' buffers must not hold a whole export.
         for name in NAMES:
-            attach(xenapi, *xenapi.VM.get_by_name_label(name), vdi := new_disk(xenapi, 32 << 20), 1)
+            (vm,) = xenapi.VM.get_by_name_label(name)
+            attach(xenapi, vm, vdi := new_disk(xenapi, 32 << 20), 1)
             assert put(site.pool, os.urandom(32 << 20), vdi=vdi)[0] == 200
     task = site.begin_slow_run()
     until(lambda: len([*site.store.directory.glob("*/*Z.part/*.qcow2*")]) >= 6, what="data flows")

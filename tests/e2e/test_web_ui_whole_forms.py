@@ -104,6 +104,7 @@ def _populate(xenapi: Any, server: str) -> dict[str, str]:
     xenapi.pool.set_site_account("attic", account)
     vm, idle = (xenapi.VM.create(vm_record(name)) for name in ("edited", "idle"))
     xenapi.VIF.create({"VM": vm, "network": xenapi.network.get_all()[0], "device": "0"})
+    xenapi.security_group.create({"name_label": "web"})
     card = next(x for x in xenapi.PCI.get_all_records().values() if x["pci_id"] == "0000:03:00.0")
     xenapi.PCI.disable_dom0_access(xenapi.PCI.get_by_uuid(card["uuid"]))
     return {

@@ -92,7 +92,10 @@ def unusual(teams: Teams, class_name: str, setting: ProtectedSetting) -> Any:
     host, record = next(iter(teams.pool.records("host").items()))
     if not teams.pool.records("PCI_group"):
         teams.pool.call("PCI_group.create", {"name_label": "GPUs"})
+    if not teams.pool.records("security_group"):
+        teams.pool.call("security_group.create", {"name_label": "web"})
     known = {
+        "security_groups": ["web"],
         "PCI_bus": "0000:03:00.0",
         "other_config:pci": "0/0000:04:00.0",
         "other_config:pci-groups": next(iter(teams.pool.records("PCI_group").values()))["uuid"],
@@ -273,6 +276,31 @@ def test_a_locked_vif_cannot_be_replaced_or_bypassed(teams: Teams) -> None:
     assert user.refusal("VIF.move", vif, network)[0] == DENIED
     teams.pool.call("VIF.set_locking_mode", vif, "locked")
     user.call("VM.destroy", vm)
+
+
+def test_security_groups_cannot_be_escaped(teams: Teams) -> None:
+    user, vm, call = teams.user("escaper", Role.VM_POWER_ADMIN), teams.new_vm("x"), teams.pool.call
+    group = call("security_group.create", {"name_label": "closed", "rules": []})
+    network = call("network.create", {"name_label": "dmz", "default_security_groups": ["closed"]})
+    older, (vif,) = user.call("VM.snapshot", vm, "open"), teams.pool.record("VM", vm)["VIFs"]
+    user.call("VIF.move", vif, network)
+    second = user.call("VIF.create", {"VM": vm, "device": "1", "network": network})
+    for method, *values in (
+        ("security_group.add_rules", group, "in any"),
+        ("security_group.create", {"name_label": "own"}),
+        ("network.set_default_security_groups", network, []),
+        ("VIF.set_security_groups", vif, []),
+        ("VIF.destroy", second),
+        ("VIF.move", vif, teams.network),
+        ("VIF.create", {"VM": vm, "device": "2", "network": teams.network}),
+    ):
+        assert user.refusal(method, *values)[0] == DENIED, method
+    clone = user.call("VM.clone", older, "clone")
+    user.call("VM.revert", older)
+    for each in (vm, clone):
+        vifs = [teams.pool.record("VIF", x) for x in teams.pool.record("VM", each)["VIFs"]]
+        assert vifs
+        assert all(x["security_groups"] == ["closed"] for x in vifs)
 
 
 @pytest.mark.parametrize("has_disk", [True, False])

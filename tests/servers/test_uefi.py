@@ -1,15 +1,8 @@
 """A Linux guest boots under KVM from UEFI firmware."""
 
-from deploy.lab.hosts import default_cache
-from tests.support.linux.image import COMMAND_LINE, build_linux
-from tests.support.servers.guests import temporary_guest
+from tests.support.linux.image import COMMAND_LINE
+from tests.support.servers.guests import linux_files, temporary_guest
 from tests.support.servers.pool import ServerPool
-
-
-def linux_files(pool: ServerPool) -> tuple[str, str]:
-    """Return the options of `vmpool vm create` for the kernel and the ramdisk of Linux."""
-    linux = build_linux(default_cache())
-    return f"--kernel={pool.add_kernel(linux.kernel)}", f"--ramdisk={pool.add_kernel(linux.initrd)}"
 
 
 def test_a_uefi_guest_boots_and_its_variables_are_stored(pool: ServerPool) -> None:

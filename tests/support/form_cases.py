@@ -70,6 +70,19 @@ CASES: Final = {
     "add-network": Case(
         "view=networks", ("Add network",), ("tag", "5000"), {"name": "office", "tag": "5"}
     ),
+    "add-security-group": Case(
+        "view=networks",
+        ("Add security group",),
+        ("rules", "in tcp 99999"),
+        {"name": "db", "rules": "in tcp 5432"},
+    ),
+    "security-group": Case(
+        "view=networks",
+        ("Edit security group web",),
+        ("rules", "in tcp 99999"),
+        {"description": "edited", "rules": "in tcp 80"},
+    ),
+    "default-groups": Case("view=networks", ("Default security groups of internal",), ("", "")),
     "dialog": Case(
         "view=networks", ("Rename network internal",), ("input", TOO_LONG), {"input": "inside"}
     ),

@@ -317,6 +317,11 @@ class Outcome:
         assert self.refusal.description == [code, *parameters]
         return self.example
 
+    def then_refused_with(self, code: str) -> Example:
+        """Assert a refusal with this code, whatever its parameters are."""
+        assert self.refusal is not None, self.events
+        return self.then_refused(code, *self.refusal.description[1:])
+
     def then_nothing_new(self) -> Example:
         """Assert that the request succeeds without any events, not even bookkeeping events."""
         assert self.refusal is None, self.refusal

@@ -54,7 +54,7 @@ OPTIONS_WITH_VALUE: Final = (
     AT_OPTION,
 )
 XE: Final = "xe"
-NATIVE_HYPHENATED_COMMANDS: Final = frozenset({"seed-demo", "support-bundle"})
+NATIVE_HYPHENATED_COMMANDS: Final = frozenset({"security-group", "seed-demo", "support-bundle"})
 DEBUG_VARIABLE: Final = "VMPOOL_DEBUG"
 # Set by the shell when it asks for completions.
 COMPLETION_VARIABLE: Final = "_VMPOOL_COMPLETE"
@@ -70,6 +70,7 @@ GROUPS: Final = {
     "vmware": "commands.vmware:app",
     "host": "commands.host:app",
     "network": "commands.network:app",
+    "security-group": "commands.security_group:app",
     "group": "commands.group:app",
     "pci": "commands.pci:app",
     "schedule": "commands.schedule:app",

@@ -96,6 +96,7 @@ SOURCES: Final[dict[str, Source]] = {
     "IMAGE": _values("VDI", "uuid"),
     "NETWORK": _values("network"),
     "GROUP": _values("VM_group"),
+    "SECURITY_GROUP": _values("security_group"),
     "PCI_GROUP": _values("PCI_group"),
     "SCHEDULE": _values("VMSS"),
     "TASK": _values("task", "uuid"),

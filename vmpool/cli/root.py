@@ -17,7 +17,17 @@ from vmpool.client.settings import GlobalOptions
 HELP: Final = "Manage a pool of libvirt hosts through a XenServer-compatible API."
 # The headings under which `vmpool --help` lists the commands, in this order.
 HELP_SECTIONS: Final = {
-    "VMs, storage and networks": ("vm", "image", "vdi", "sr", "network", "group", "pci", "vmware"),
+    "VMs, storage and networks": (
+        "vm",
+        "image",
+        "vdi",
+        "sr",
+        "network",
+        "security-group",
+        "group",
+        "pci",
+        "vmware",
+    ),
     "Pool and hosts": ("status", "pool", "host", "master", "ha"),
     "Snapshots, backups and disaster recovery": ("schedule", "backup", "site"),
     "Monitoring": ("top", "alert", "task", "events", "audit"),

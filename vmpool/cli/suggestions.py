@@ -24,6 +24,7 @@ _SYNONYMS: Final = {
     "disk vdi volume vol drive": "disk",
     "image": "disk template",
     "net": "network",
+    "firewall acl": "security-group",
     "interface vif iface": "nic",
     "gpu hostdev hostpci nodedev": "pci",
     "cdrom dvd iso media": "cd",

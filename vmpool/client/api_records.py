@@ -623,12 +623,21 @@ NetworkRecord = TypedDict('NetworkRecord', {
     'tags': list[str],
     'purpose': list[NetworkPurpose],
     'default_locking_mode': NetworkDefaultLockingMode,
+    'default_security_groups': list[str],
     'VIFs': list[str],
     'PIFs': list[str],
+    'is_private': bool,
     'allowed_operations': list[NetworkOperations],
     'current_operations': dict[str, NetworkOperations],
     'blobs': dict[str, str],
     'assigned_ips': dict[str, str],
+})
+
+SecurityGroupRecord = TypedDict('SecurityGroupRecord', {
+    'uuid': str,
+    'name_label': str,
+    'name_description': str,
+    'rules': list[str],
 })
 
 BondRecord = TypedDict('BondRecord', {
@@ -668,6 +677,7 @@ VifRecord = TypedDict('VifRecord', {
     'ipv4_allowed': list[str],
     'ipv6_allowed': list[str],
     'trunks': list[int],
+    'security_groups': list[str],
     'disconnected': bool,
     'frame_filter_exempt': bool,
     'frame_filter_allowed': list[str],

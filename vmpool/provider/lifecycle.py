@@ -20,10 +20,16 @@ from vmpool.provider.schema import (
     plan_values,
     respell_changes,
 )
+from vmpool.provider.security_group import SECURITY_GROUP
 from vmpool.provider.session import Session
 from vmpool.provider.vm import VM
 
-RESOURCES: Final = {"vmpool_image": IMAGE, "vmpool_network": NETWORK, "vmpool_vm": VM}
+RESOURCES: Final = {
+    "vmpool_image": IMAGE,
+    "vmpool_network": NETWORK,
+    "vmpool_security_group": SECURITY_GROUP,
+    "vmpool_vm": VM,
+}
 
 
 def plan_change(

@@ -1,7 +1,8 @@
-"""The resource `vmpool_network`: an internal network, or a VLAN on all hosts."""
+"""The resource `vmpool_network`: an internal or private network, or a VLAN on all hosts."""
 
 from typing import Final
 
+from shared.protocol.guest_networks import PRIVATE_MTU_DEFAULT
 from vmpool.client.changes import Changes
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.interfaces import NO_TAG, carrier_pif, wait_until_connected, wait_until_deleted
@@ -9,24 +10,36 @@ from vmpool.client.lookup import NAMES_MAX
 from vmpool.client.pool_client import NULL
 from vmpool.client.tables import read_tables
 from vmpool.provider.schema import (
+    BOOL,
     IDENTITY,
     NUMBER,
     STRING,
+    STRING_SET,
     Attribute,
     Change,
     Resource,
     State,
     changed,
     is_same_id,
+    is_same_set,
     known,
     to_fields,
 )
 from vmpool.provider.session import Session
 
-_FIELDS: Final = {"name": "name_label", "description": "name_description", "mtu": "MTU"}
+_FIELDS: Final = {
+    "name": "name_label",
+    "description": "name_description",
+    "mtu": "MTU",
+    "security_groups": "default_security_groups",
+}
 
 
-def _review(_session: Session, _prior: State, config: State, plan: State) -> None:
+def _review(_session: Session, prior: State, config: State, plan: State) -> None:
+    if plan["private"] is True and plan["vlan"] != NO_TAG:
+        raise UsageError("a private network has no VLAN: remove private or vlan")
+    if plan["private"] is True and not prior and config.get("mtu") is None:
+        plan["mtu"] = PRIVATE_MTU_DEFAULT
     if config.get("parent") and plan["vlan"] == NO_TAG:
         raise UsageError("parent is the network that carries a VLAN: also set vlan")
 
@@ -37,9 +50,12 @@ def _create(session: Session, plan: State) -> None:
         session.ref("network", parent)  # A name would differ from the UUID that is read back.
     carrier = "" if plan["vlan"] == NO_TAG else carrier_pif(session, parent)
     record = {"other_config": {}, **to_fields(plan, _FIELDS)}
+    method = "network.create_private" if plan["private"] else "network.create"
     call = ("network.create_with_VLAN", record, carrier, plan["vlan"])
-    ref = session.run(*call) if carrier else session.run("network.create", record)
+    ref = session.run(*call) if carrier else session.run(method, record)
     plan["id"] = session.call("network.get_uuid", ref)
+    if plan["private"]:  # The pool takes 1500 for an MTU that was left out.
+        session.run("network.set_MTU", ref, plan["mtu"])
     if carrier:
         for host, reason in wait_until_connected(session, ref).items():
             session.warnings.append(
@@ -50,8 +66,13 @@ def _create(session: Session, plan: State) -> None:
 
 def _read(session: Session, ref: str, _state: State) -> State:
     record = session.call("network.get_record", ref)
-    actual = {name: record[field] for name, field in _FIELDS.items()}
-    actual |= {"mtu": int(record["MTU"]), "vlan": NO_TAG, "parent": ""}
+    actual = {name: record.get(field, []) for name, field in _FIELDS.items()}
+    actual |= {
+        "mtu": int(record["MTU"]),
+        "vlan": NO_TAG,
+        "parent": "",
+        "private": record.get("is_private", False),
+    }
     if vlans := _vlans(session, ref):
         vlan = session.call("VLAN.get_record", vlans[0])
         parent = session.call("PIF.get_network", vlan["tagged_PIF"])
@@ -67,7 +88,12 @@ def _vlans(session: Session, network: str) -> list[str]:
 def _update(session: Session, ref: str, prior: State, plan: State) -> None:
     changes, before = Changes(), to_fields(prior, _FIELDS)
     for field, value in to_fields(changed(prior, plan), _FIELDS).items():
-        changes.expect("network", ref, field, before[field])
+        changes.expect(
+            "network",
+            ref,
+            field,
+            sorted(before[field]) if isinstance(value, list) else before[field],
+        )
         changes.add(f"network.set_{field}", ref, value)
     session.apply(changes)
 
@@ -99,6 +125,8 @@ NETWORK: Final = Resource(
         "mtu": Attribute(NUMBER, allowed=range(68, 65_536), default=1500),
         "vlan": Attribute(NUMBER, Change.REPLACE, allowed=range(NO_TAG, 4095), default=NO_TAG),
         "parent": Attribute(STRING, Change.REPLACE, is_same=is_same_id),
+        "private": Attribute(BOOL, Change.REPLACE, default=False),
+        "security_groups": Attribute(STRING_SET, default=[], is_same=is_same_set),
     },
     review=_review,
     create=_create,

@@ -156,6 +156,11 @@ def is_same_id(recorded: str, configured: str) -> bool:
     return configured.lower() in {recorded.lower(), ""}
 
 
+def is_same_set(recorded: list[str], configured: list[str]) -> bool:
+    """Compare two sets, which arrive as lists in any order."""
+    return {*recorded} == {*configured}
+
+
 def known(value: Any, default: Any = None) -> Any:
     """Return `value`, or `default` if it is null or unknown."""
     return default if value is None or value is UNKNOWN else value

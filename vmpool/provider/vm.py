@@ -29,6 +29,7 @@ from vmpool.provider.schema import (
     changed,
     is_known,
     is_same_id,
+    is_same_set,
     known,
 )
 from vmpool.provider.session import Session
@@ -52,6 +53,7 @@ _DISK: Final = {
 _NIC: Final = {
     "network": Attribute(STRING, is_required=True, is_same=is_same_id),
     "mac": Attribute(STRING, spelling=normalize_mac, is_same=is_same_id),
+    "security_groups": Attribute(STRING_SET, is_same=is_same_set),
 }
 _CLOUD_INIT: Final = {
     **{x: Attribute(STRING, default=None) for x in ("user_data", "network_config", "password")},

@@ -165,6 +165,11 @@ def _vif_entries(session: Session, template: str, nics: State) -> list[State]:
     removed = [x for x in inherited if x not in nics or known(nics[x]["mac"])]
     return [{"device": device, "network": NULL} for device in removed] + [
         {"device": device, "network": session.ref("network", x["network"]), "MAC": known(x["mac"])}
+        | (
+            {}
+            if (names := known(x["security_groups"])) is None
+            else {"security_groups": ",".join(names)}
+        )
         for device, x in nics.items()
     ]
 

@@ -48,7 +48,11 @@ def read_vm(session: Session, ref: str, state: State) -> State:
             if x.is_writable
         },
         "nics": {
-            device: {"network": session.call("network.get_uuid", x["network"]), "mac": x["MAC"]}
+            device: {
+                "network": session.call("network.get_uuid", x["network"]),
+                "mac": x["MAC"],
+                "security_groups": x.get("security_groups", []),
+            }
             for device, x in vifs.items()
         },
         "addresses": _addresses(session, record),

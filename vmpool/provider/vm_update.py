@@ -155,11 +155,19 @@ class _Update:
             self._change_device(f"nic {device}", "VIF.uninstall", vifs[device]["ref"])
         for device, nic in changed(self.state["nics"], planned).items():
             network, mac = session.ref("network", nic["network"]), known(nic["mac"], "")
-            if vif := vifs.get(device):
+            groups = known(nic["security_groups"])
+            if not (vif := vifs.get(device)):
+                record = {"VM": self.vm, "network": network, "device": device, "MAC": mac}
+                self._add_nic(record | {"security_groups": groups or []})
+                continue
+            # It must have the groups before it enters another network.
+            if groups and {*groups} != {*vif["security_groups"]}:
+                session.run("VIF.set_security_groups", vif["ref"], groups)
+            if (network, (mac or vif["MAC"]).lower()) != (vif["network"], vif["MAC"].lower()):
                 call = ("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
                 self._change_device(f"nic {device}", *call)
-            else:
-                self._add_nic({"VM": self.vm, "network": network, "device": device, "MAC": mac})
+            if groups == [] and vif.get("security_groups"):
+                self.request.add("VIF.set_security_groups", vif["ref"], [])
 
     def _add_nic(self, record: State) -> None:
         vif = self.request.add("VIF.create", record)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from shared.backup.managed_state import OwningJob
+from shared.protocol.guest_networks import TUNNEL_PORT
 from shared.xenapi.validation import Area
 from vmpool.client.alerts import describe_error
 from vmpool.client.errors import ApiError, ClientError, OperationError
@@ -81,7 +82,8 @@ def plan_networks(
 ) -> list[Series]:
     """Return the checks of the networks that span hosts.
 
-    A network spans hosts if at least two hosts have a PIF in it, and one of them has an uplink.
+    A network spans hosts if at least two hosts have a PIF in it, and one of them has an uplink. A
+    private network spans all hosts.
 
     Args:
         places: Every host of the pool that can run a guest, whether it is selected or not.
@@ -95,7 +97,9 @@ def plan_networks(
     for network, record in sorted(records, key=lambda item: item[1]["name_label"]):
         if networks and network not in networks:
             continue
-        own = [pifs[ref] for ref in record["PIFs"] if ref in pifs]
+        own = [pifs[ref] for ref in record["PIFs"] if ref in pifs] or _tunnels(
+            record, guests.places
+        )
         partners = _attached_pifs(own).keys() & guests.places.keys()
         members = _choose_members([*dict.fromkeys(pif["host"] for pif in own)], hosts, partners)
         subject = record["name_label"] or record["bridge"]
@@ -120,6 +124,12 @@ def plan_networks(
     return [Series(tuple(checks), tuple(sorted(used))), *others] if checks else others
 
 
+def _tunnels(network: _Record, hosts: Collection[str]) -> list[_Record]:
+    """Return what stands for the PIF of each host in a private network, and nothing for another."""
+    link = {"currently_attached": True, "physical": True, "VLAN": -1, "is_tunnel": True}
+    return [{**link, "host": x, "MTU": network["MTU"]} for x in hosts if network.get("is_private")]
+
+
 def _attached_pifs(pifs: Sequence[_Record]) -> dict[str, _Record]:
     """Return the records of the attached PIFs, by host."""
     return {pif["host"]: pif for pif in pifs if pif["currently_attached"]}
@@ -142,7 +152,10 @@ def _choose_members(
 def _check_network(guests: _Guests, network: str, members: list[str], context: Context) -> str:
     client = context.client
     record = client.call("network.get_record", network)
-    pifs = _attached_pifs([client.call("PIF.get_record", x) for x in record["PIFs"]])
+    pifs = _attached_pifs(
+        [client.call("PIF.get_record", x) for x in record["PIFs"]]
+        or _tunnels(record, guests.places)
+    )
     names = {host: str(client.call("host.get_name_label", host)) for host in {*members, *pifs}}
     mtus = {host: int(pif["MTU"]) for host, pif in pifs.items()}
     # Guests get the smallest of these MTUs.
@@ -272,6 +285,8 @@ def _describe_faults(
 
 
 def _connection_remedy(pifs: Sequence[_Record], hosts: str) -> str:
+    if any(pif.get("is_tunnel") for pif in pifs):
+        return f"Open UDP port {TUNNEL_PORT} between {hosts} and the other hosts."
     if not all(map(_has_uplink, pifs)):
         return f"Give the network's bridge an uplink on {hosts}."
     tag = max((int(pif["VLAN"]) for pif in pifs), default=-1)

@@ -15,12 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from host_agent.core.networks.segments import Ip
-from shared.protocol.requests.frame_filter import (
-    Attachment,
-    FilterPolicy,
-    GuestNic,
-    SyncFrameFilter,
-)
+from shared.protocol.guest_networks import GuestNic
+from shared.protocol.requests.frame_filter import Attachment, FilterPolicy, SyncFrameFilter
 
 
 class Tap(Struct, frozen=True):

@@ -29,7 +29,7 @@ async def check_generations(host: Host, pending: PendingCommand) -> None:
         return
     if isinstance(command.action, st.DetachStorage | st.ReleaseStorage):
         await generations.wait_briefly(generations.jobs_on(command.action.storage.sr_uuid))
-    if not command.generations or await _has_taken_effect(host, pending):
+    if not command.generations or await has_taken_effect(host, pending):
         return
     reads = [generations.read(x.storage) for x in command.generations]
     await _await_all(host, pending, reads)
@@ -41,7 +41,7 @@ async def check_generations(host: Host, pending: PendingCommand) -> None:
     await _await_all(host, pending, comparisons)
 
 
-async def _has_taken_effect(host: Host, pending: PendingCommand) -> bool:
+async def has_taken_effect(host: Host, pending: PendingCommand) -> bool:
     """Return whether an earlier attempt may have left work that only the handler can finish."""
     action = pending.command.action
     if not pending.is_resumed or isinstance(action, st.DeleteDisk | st.ScanStorage):

@@ -20,6 +20,7 @@ from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignAuthorities
+from host_agent.shell.networks.guest_networks import GuestNetworks
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.notifier import Notifier
@@ -60,6 +61,7 @@ class Host:
             uses.
         volumes: deactivates idle volumes, and holds those of incoming guests.
         generations: the generations of the host's SRs, or None if the host has no leader to ask.
+        networks: the host's security groups and private networks, or None without a leader.
         luns: the host's shared LUNs, or None if it cannot have any.
         guest_images: lists the images that guests have open. None if the guests are simulated.
         foreign_cas: the CAs of other pools that are trusted during cross-pool migrations.
@@ -84,6 +86,7 @@ class Host:
     lease_left_s: Callable[[], float]
     volumes: GuestVolumes
     generations: SrGenerations | None = None
+    networks: GuestNetworks | None = None
     luns: Luns | None = None
     guest_images: Callable[[], list[Path]] | None = None
     foreign_cas: ForeignAuthorities = NO_FOREIGN_CAS

@@ -86,6 +86,7 @@ class MigrationRun:
             host.foreign_cas,
             host.departure_cleanups,
         )
+        self._networks = host.networks
         self._report_progress = partial(host.on_progress, pending.command)
         self._tracker = ProgressTracker(anyio.current_time())
         self._pending = pending
@@ -108,14 +109,14 @@ class MigrationRun:
             finally:
                 self._departure_cleanups.pop(self._vm_uuid, anyio.Event()).set()
             if error is None:
-                return success_report(self._pending.command)
+                return self._succeed()
         remaining: DomainObservation | None
         if await self._wait_until_finished() is MigrationStatus.UNDECIDED:
             remaining = await self._hypervisor.unpause(self._vm_uuid, self._incarnation)
         else:
             remaining = await self._hypervisor.observe(self._vm_uuid)
         if remaining is None or remaining.incarnation != self._incarnation:
-            return success_report(self._pending.command)
+            return self._succeed()
         if self._pending.must_stop:
             error = TaskCancelled(self._pending.command.task)
         if error is None:
@@ -124,6 +125,13 @@ class MigrationRun:
                 self._vm_uuid, "", destination, "the guest was not handed over to the destination"
             )
         return failure_report(self._pending.command, error, remaining)
+
+    def _succeed(self) -> CommandOutcome:
+        """Return the success, and begin to copy the guest's connections the first time."""
+        networks, self._networks = self._networks, None
+        if networks:
+            networks.note_departure(self._vm_uuid)
+        return success_report(self._pending.command)
 
     async def abandon(self) -> None:
         """Abort a migration that began earlier, and wait for its end. This needs no lease.
@@ -205,7 +213,7 @@ class MigrationRun:
         await self._hypervisor.wait_handed_over(self._vm_uuid)
         self._departure_cleanups[self._vm_uuid] = anyio.Event()
         with anyio.CancelScope(shield=True):
-            await self._pending.end(success_report(self._pending.command))
+            await self._pending.end(self._succeed())
 
     async def _cancel_when_interrupted(self) -> None:
         while not self._pending.must_stop:

@@ -22,6 +22,7 @@ from host_agent.shell.commands import changes, lifecycle, merges, migration, sto
 from host_agent.shell.commands.generations import advance_generations, check_generations
 from host_agent.shell.commands.handlers import HANDLERS, Host, Result
 from host_agent.shell.commands.live_snapshots import watch_switch
+from host_agent.shell.commands.network_policy import fetch_policy
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -179,6 +180,7 @@ class CommandRunner:
     async def _call_handler(self, pending: PendingCommand) -> CommandOutcome:
         action = pending.command.action
         await check_generations(self._host, pending)
+        await fetch_policy(self._host, pending)
         outcome = _outcome(
             pending.command, await HANDLERS[type(action)](self._host, pending, action)
         )

@@ -93,6 +93,7 @@ class MigrationProxy:
         prepare_console_log: creates that log, given the VM's UUID and reference. It blocks, and
             returns False if the guest must run without a log.
         has_vtpm_state: returns whether this host still has local TPM state of a VM. It blocks.
+        fetch_policy: puts the host's current network policy into force, or raises XenApiError.
         socket: the path of the local libvirt socket.
     """
 
@@ -104,6 +105,7 @@ class MigrationProxy:
     console_log_path: Callable[[str], str] = lambda _: ""
     prepare_console_log: Callable[[str, str], bool] = lambda _uuid, _ref: True
     has_vtpm_state: Callable[[str], bool] = lambda _: False
+    fetch_policy: Callable[[], Awaitable[None]] | None = None
     socket: str = LIBVIRT_SOCKET
 
     async def run(self, host: str, port: int) -> None:
@@ -243,6 +245,7 @@ class _ProxySession:
         if call.procedure is Procedure.FINISH:
             return data
         data = with_adapted_cpu(data, call, await self._proxy.query_qemu())
+        await self._prepare_networks(permit)
         await asyncio.to_thread(protect_bridges, definition_of(call), permit.networks)
         srs = directories_of(permit.files)
         try:
@@ -253,6 +256,14 @@ class _ProxySession:
             return await in_sr_thread(srs, with_local_io_modes, data, call, suits_io_uring)
         except (OSError, XenApiError) as error:
             raise NotAllowed(f"a disk cannot be opened: {error}") from error
+
+    async def _prepare_networks(self, permit: IncomingVmPermit) -> None:
+        """Put the guest's security groups and private networks into force, or raise NotAllowed."""
+        if permit.needs_policy and self._proxy.fetch_policy:
+            try:
+                await self._proxy.fetch_policy()
+            except XenApiError as error:
+                raise NotAllowed(error.description[-1]) from error
 
     async def _find_permit(self, call: Call) -> IncomingVmPermit:
         """Query the leader for the permit to migrate the guest of a PREPARE call here.

@@ -8,7 +8,7 @@ from host_agent.core.domains.nic_locks import read_taps
 from host_agent.core.domains.xml import NAME_PREFIX, read_metadata
 from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.libvirt.live_xml import observe_xml
-from shared.protocol.requests.frame_filter import GuestNic
+from shared.protocol.guest_networks import GuestNic
 
 
 def list_taps(connection: Any) -> dict[str, Tap]:

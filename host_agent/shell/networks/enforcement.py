@@ -18,12 +18,15 @@ from shared.limits.names import is_interface_name
 from shared.process.programs import UnfinishedProgram, program_output, run_for_error, run_program
 
 COMMAND_TIMEOUT_S: Final = 10.0
+# For a test of its features, the kernel loads a dozen modules while the machine boots.
+KERNEL_TEST_TIMEOUT_S: Final = 60.0
 STATUS_FILE: Final = "frame_filter_status.json"
 _ALL_TABLES: Final = (*TABLES, LOCK_TABLE)
 # Without counters, and without the addresses that the kernel has learned.
 _LIST: Final = ("nft", "--stateless", "--terse", "list table")
 _INTERFACES: Final = Path("/sys/class/net")
 _VERDICT: Final = re.compile(r"\s(accept|drop|goto|jump|return)\b")
+_TRACKING: Final = re.compile(r"\b(ct|conntrack|masquerade|[sd]nat)\b", re.IGNORECASE)
 _SYSCTL: Final = Path("/proc/sys/net")
 
 
@@ -99,8 +102,21 @@ def are_rules_altered(script: str) -> bool:
     listed = [run_program((*_LIST, table), timeout_s=COMMAND_TIMEOUT_S) for table in _ALL_TABLES]
     if any(isinstance(x, UnfinishedProgram) for x in listed):
         return False
-    found = _VERDICT.findall("".join(x.stdout for x in listed))
-    return sorted(found) != sorted(_VERDICT.findall(script))
+    return differs("".join(x.stdout for x in listed), script)
+
+
+def differs(listing: str, script: str) -> bool:
+    """Return whether a listing has other verdicts than the script that has loaded its tables."""
+    return sorted(_VERDICT.findall(listing)) != sorted(_VERDICT.findall(script))
+
+
+def tracks_bridged_traffic() -> bool:
+    """Return whether the rules of another program make the kernel track bridged packets."""
+    calls = _SYSCTL.glob("bridge/bridge-nf-call-ip*tables")
+    families = ("bridge", *("ip", "ip6", "inet") * any(x.read_text().strip() == "1" for x in calls))
+    listed = program_output(("nft", "list tables"), timeout_s=COMMAND_TIMEOUT_S)
+    tables = (x for x in re.findall(r"^table (\w+ \S+)$", listed, re.M) if " vmpool_" not in x)
+    return any(_TRACKING.search(list_table(x)) for x in tables if x.split()[0] in families)
 
 
 def stop_link_local_learning(bridges: Iterable[Link]) -> None:
@@ -148,8 +164,13 @@ def isolate_tap(tap: Link) -> None:
 
     A bridge port needs no addresses.
     """
-    _change_setting(_SYSCTL / f"ipv6/conf/{tap.name}/disable_ipv6", "0", "1")
+    disable_ipv6(tap.name)
     restrict_arp_replies(tap.name)
+
+
+def disable_ipv6(name: str) -> None:
+    """Keep an interface from getting any IPv6 address."""
+    _change_setting(_SYSCTL / f"ipv6/conf/{name}/disable_ipv6", "0", "1")
 
 
 def replace_mac(tap: Link) -> None:

@@ -12,9 +12,8 @@ See docs/design/access-control.md#the-frame-filter.
 """
 
 import asyncio
-import socket
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -52,7 +51,9 @@ from host_agent.shell.networks import enforcement
 from host_agent.shell.networks.bindings import Bindings
 from host_agent.shell.networks.bridges import host_bridges
 from host_agent.shell.networks.enforcement import STATUS_FILE, FilterStatus
+from host_agent.shell.networks.group_filter import GroupFilter
 from host_agent.shell.networks.netlink import nftables_generation
+from host_agent.shell.networks.notifications import kernel_notifications, wait_for
 from host_agent.shell.networks.probes import Probe, find_owners, find_same_lan_interfaces
 from host_agent.shell.networks.servers import parse_addresses, resolve, storage_servers
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -71,8 +72,6 @@ LIBVIRT_TIMEOUT_S: Final = 2.0
 LOOKUP_TIMEOUT_S: Final = 5.0
 ENFORCE_TIMEOUT_S: Final = 10.0
 SERVER_MACS_MAX: Final = 4
-# Netlink protocols and their multicast groups: links and addresses; changes of nftables.
-_NOTIFICATIONS: Final = ((socket.NETLINK_ROUTE, 0x1 | 0x10 | 0x100), (12, 1 << 6))
 
 # Returns the owner of each tap device, by the device's name.
 ReadTaps = Callable[[], Awaitable[Mapping[str, Tap]]]
@@ -108,6 +107,7 @@ class FrameFilter:
         # Set when the pass of `enforce` that begins next has applied the rules.
         self._next_pass = asyncio.Event()
         self._has_lapsed = False
+        self.groups = GroupFilter(self._directory)
 
     async def prepare(self) -> None:
         """Load the stored rules if the kernel has none. Call this before any guest is started.
@@ -147,8 +147,8 @@ class FrameFilter:
 
     async def check(self) -> None:
         """Raise OSError if the last attempt to load the rules has failed."""
-        if self._status.error:
-            raise OSError(self._status.error)
+        if error := self._status.error or self.groups.error:
+            raise OSError(error)
 
     @property
     def error(self) -> str:
@@ -158,13 +158,13 @@ class FrameFilter:
     def take_lapse(self) -> bool:
         """Return whether another program has removed or changed rules since the last call."""
         has_lapsed, self._has_lapsed = self._has_lapsed, False
-        return has_lapsed
+        return self.groups.take_lapse() or has_lapsed
 
     async def wait_until_enforced(self) -> None:
         """Wait until the kernel has the rules for the current interfaces, or raise OSError."""
         applied = self._next_pass
         self._enforce_due.set()
-        await _wait(applied, ENFORCE_TIMEOUT_S)
+        await wait_for(applied, ENFORCE_TIMEOUT_S)
         if self.error or not applied.is_set():
             raise OSError("the frame filter is not in force")
 
@@ -178,7 +178,7 @@ class FrameFilter:
         new policy, and at least every ENFORCE_INTERVAL_S. The previous agent's rules stay in force
         until libvirt has first listed the tap devices.
         """
-        with _kernel_notifications(self._enforce_due.set):
+        with kernel_notifications(self._enforce_due.set):
             while True:
                 self._enforce_due.clear()
                 applied, self._next_pass = self._next_pass, asyncio.Event()
@@ -197,10 +197,12 @@ class FrameFilter:
                 else:
                     await asyncio.to_thread(self._load_locks, self._links)
                 is_changed = await self._identify_taps()
+                if self._has_read_taps:
+                    self.groups.set_interfaces(self._links, self._taps)
                 await asyncio.sleep(0 if is_changed else DEBOUNCE_DELAY_S)
                 is_waiting = None in self._taps.values() or not self._has_read_taps
                 if not is_changed:
-                    await _wait(
+                    await wait_for(
                         self._enforce_due, RETRY_DELAY_S if is_waiting else ENFORCE_INTERVAL_S
                     )
 
@@ -415,7 +417,7 @@ class FrameFilter:
             await self._find_same_lan_interfaces()
             await self._find_servers()
             self._enforce_due.set()
-            await _wait(self._survey_due, SURVEY_INTERVAL_S)
+            await wait_for(self._survey_due, SURVEY_INTERVAL_S)
 
     async def _find_same_lan_interfaces(self) -> None:
         """Probe and record, for each bridge, which of this host's interfaces are on its LAN.
@@ -563,37 +565,3 @@ def _read_state(file: Path) -> FilterState:
         return FilterState()
     log.info("frame_filter.state_read", addresses=len(set(parsed)))
     return state
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-
-
-@contextmanager
-def _kernel_notifications(notify: Callable[[], None]) -> Iterator[None]:
-    """Call `notify` during the block when an interface, an address or nftables changes.
-
-    The netlink messages themselves are discarded. A netlink socket that cannot be opened is skipped
-    silently.
-    """
-    loop, sockets = asyncio.get_running_loop(), []
-
-    def drain(source: socket.socket) -> None:
-        with suppress(OSError):  # The queue has overflowed, which also means a change.
-            source.recv(1)
-        notify()
-
-    try:
-        for protocol, groups in _NOTIFICATIONS:
-            with suppress(OSError):  # Without notifications, changes are found by polling.
-                sockets.append(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol))
-                sockets[-1].setblocking(False)
-                sockets[-1].bind((0, groups))
-                loop.add_reader(sockets[-1], drain, sockets[-1])
-        yield
-    finally:
-        for source in sockets:
-            loop.remove_reader(source)
-            source.close()

@@ -3,8 +3,10 @@
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.events import RecordedEvent
+from pool_master.core.state.host import Host
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.security_group import SecurityGroup
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.fields import struct_from
@@ -150,3 +152,27 @@ def set_attached_vifs(pool: Pool, vm: VmRef, macs: tuple[str, ...]) -> Touched:
         if is_attached != vif.currently_attached:
             touched += pool.put(with_changes(vif, currently_attached=is_attached))
     return touched
+
+
+@applies
+def _(
+    pool: Pool, event: nev.NetworkMadePrivate, _recorded: RecordedEvent, network: Network
+) -> Touched:
+    return pool.put(with_changes(network, tunnel_id=event.tunnel_id))
+
+
+@applies
+def _(
+    pool: Pool, event: nev.HostTunnelKeyRecorded, _recorded: RecordedEvent, host: Host
+) -> Touched:
+    return pool.put(with_changes(host, tunnel_key=event.key, tunnel_number=event.number))
+
+
+@applies
+def _(pool: Pool, event: nev.SecurityGroupCreated, _recorded: RecordedEvent) -> Touched:
+    return pool.put(SecurityGroup(ref=event.group, uuid=event.uuid, config=event.config))
+
+
+@applies
+def _(pool: Pool, event: nev.SecurityGroupDestroyed, _recorded: RecordedEvent) -> Touched:
+    return pool.drop("security_group", event.group)

@@ -38,10 +38,12 @@ from pool_master.core.rules.copying.derivation import (
     part_policy,
 )
 from pool_master.core.rules.copying.seed_disks import require_seed_checks
+from pool_master.core.rules.lookup import network_of
 from pool_master.core.rules.managed_state import assert_pool_operator, owning_job, set_state
 from pool_master.core.rules.networks.address_conflicts import static_addresses
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.network_mapping import counterpart
+from pool_master.core.rules.networks.security_groups import derived_vif
 from pool_master.core.rules.networks.vifs import is_mac_in_use
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.adjustment import Adjustment
@@ -377,7 +379,10 @@ def _add_vif(
             raise InvalidValue("network", name)
         network, remark = _internal_network(draft, context, name)
         yield remark
-    draft.add(*create_vif(draft.pool, context, with_changes(vif, network=network)))
+    placed = with_changes(vif, network=network_of(draft.pool, network).ref)
+    vif, notes = derived_vif(draft.pool, placed, is_new=mode is not ImportMode.VALIDATION)
+    yield from map(str, label_with_device(f"VIF {vif.device}", notes))
+    draft.add(*create_vif(draft.pool, context, vif))
 
 
 def _internal_network(draft: Draft, context: Context, name: str) -> tuple[NetworkRef, str]:

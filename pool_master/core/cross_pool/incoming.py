@@ -67,7 +67,12 @@ from pool_master.core.rules.hardware.compatibility import compatibility_error
 from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr
 from pool_master.core.rules.lookup import network_of, sr_of
 from pool_master.core.rules.networks.address_conflicts import arrival_error
-from pool_master.core.rules.networks.vifs import new_vif, nics_on
+from pool_master.core.rules.networks.security_groups import (
+    checked_names,
+    derived_vif,
+    missing_groups,
+)
+from pool_master.core.rules.networks.vifs import VIF_LOCK_ROLE, new_vif, nics_on
 from pool_master.core.rules.storage.disks import (
     destination_vdis,
     device_names,
@@ -79,6 +84,7 @@ from pool_master.core.rules.storage.sr_types import new_disk_format, new_disk_lo
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
+from pool_master.core.state.network import VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm, VmConfig
@@ -338,9 +344,25 @@ def _create_vifs(
     for vif in sent.vifs:
         requested = with_changes(vif, VM=vm, network=network_of(pool, vif.network).ref)
         config, changes = adjust_record(pool, context, "VIF", requested)
+        names = checked_names(pool, config.security_groups, may_be_missing=True)
+        if not sent.is_halted:
+            _assert_filter_follows(pool, requested, names)
+        config, notes = derived_vif(pool, with_changes(config, security_groups=names))
         created.append(new_vif(context.command_id, config))
-        adjustments += label_with_device(f"VIF {vif.device}", changes)
+        adjustments += label_with_device(f"VIF {vif.device}", [*changes, *notes])
     return created, adjustments
+
+
+def _assert_filter_follows(pool: Pool, vif: VifConfig, permitted: tuple[str, ...]) -> None:
+    """Refuse a running guest whose NIC would lose a security group."""
+    if missing := missing_groups(pool, vif.security_groups):
+        raise OperationNotAllowed(
+            f"the destination pool lacks the security group {', '.join(missing)}: create it there"
+        )
+    if vif.security_groups and not permitted:
+        raise OperationNotAllowed(
+            f"the VM has security groups, so the destination pool's user needs the role {VIF_LOCK_ROLE}"
+        )
 
 
 def _create_vtpm(pool: Pool, vm: VmRef, sent: SentVm, context: Context) -> ev.Event:

@@ -51,6 +51,7 @@ from pool_master.core.storage.vdi import guard_vdi
 from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.operations import accept
 from shared.protocol.certificate import HostCa
+from shared.protocol.guest_networks import SECURITY_GROUPS
 from shared.protocol.migration import MigrateDomain
 from shared.protocol.version import outdated_pool_error
 from shared.xenapi.enums import PowerState, Role, VbdType, VdiOperation, VmOperation
@@ -366,6 +367,9 @@ def _assert_pools_support(pool: Pool, vm: Vm, dest: Mapping[str, str]) -> None:
     # `dest` names the pool's latest hardware version, which is 3 unless a machine runs 0.2.0.
     if not has_version_3_devices(dest):
         raise OperationNotAllowed(outdated_pool_error("the destination pool"))
+    # A pool with 0.3.0 would ignore the groups.
+    if SECURITY_GROUPS not in dest and any(x.config.security_groups for x in vifs_of(pool, vm.ref)):
+        raise OperationNotAllowed("the destination pool has no security groups: update it first")
     is_running = vm.power_state is not PowerState.HALTED
     if is_running and CROSS_POOL_CAPABILITY not in pool.hosts[vm.resident_on].capabilities:
         raise OperationNotAllowed(f"host {vm.resident_on} does not support cross-pool migration")

@@ -16,6 +16,7 @@ from pool_master.core.devices.vif_locks import apply_vif_change, check_addresses
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.protected_settings import role_of_actor
 from pool_master.core.rules.allowed.vif_operations import (
     current_vif_operations,
     vif_operation_error,
@@ -32,8 +33,15 @@ from pool_master.core.rules.networks.address_conflicts import (
     static_conflict_error,
 )
 from pool_master.core.rules.networks.mac import generated_mac, is_valid_mac
+from pool_master.core.rules.networks.security_groups import (
+    checked_names,
+    default_groups,
+    move_events,
+    moved_vif,
+)
 from pool_master.core.rules.networks.vifs import (
     DEVICES,
+    VIF_LOCK_ROLE,
     free_devices,
     nic_on,
     nic_settings_events,
@@ -60,7 +68,7 @@ from shared.protocol.messages import (
     DetachNic,
     DeviceChange,
 )
-from shared.xenapi.enums import Role, VifOperation
+from shared.xenapi.enums import JobPurpose, Role, VifOperation
 from shared.xenapi.errors import (
     DeviceAlreadyExists,
     InvalidDevice,
@@ -86,7 +94,8 @@ def create(
     """Create a new VIF instance, and return its handle.
 
     A running VM gets the device through VIF.plug, or at its next start. Only a pool-operator can
-    create a VIF with a locking mode, or add, remove or move a VIF of a VM that has a locked VIF.
+    create a VIF with a locking mode or `security_groups`, or add, remove or move a VIF of a VM that
+    has such a VIF. A VIF without groups gets its network's `default_security_groups`.
     `device` is a number from 0 to 15. If `MAC` is empty, the address is derived deterministically
     from the VM's `other_config:mac_seed` and the device number. A malformed address is MAC_INVALID,
     and one that the VM already has is MAC_STILL_EXISTS. If the VM runs or awaits an automatic
@@ -99,6 +108,13 @@ def create(
     config = with_changes(args, frame_filter_exempt=False) if is_replicator else args
     vm = vm_of(pool, config.VM)
     _assert_not_being_deleted(network_of(pool, config.network))
+    # An import or a replica keeps the names of missing groups, in a VIF that is disconnected.
+    names = checked_names(pool, config.security_groups, may_be_missing=config.disconnected)
+    # The guests of a validation exchange frames that no rule can allow.
+    is_probe = vm.job is not None and vm.job.purpose is JobPurpose.VALIDATION
+    if not (names or (is_probe and role_of_actor(context.actor).includes(VIF_LOCK_ROLE))):
+        names = default_groups(pool, config.network)
+    config = with_changes(config, security_groups=names)
     check_addresses(config)
     check_trunks(pool, config)
     check_device(config)
@@ -194,18 +210,17 @@ def move(pool: Pool, context: Context, self: Vif, network: Network) -> list[ev.E
     """Move the specified VIF to the specified network, even while the VM is running.
 
     For a running guest, the move takes effect immediately, and the host must have that network
-    (VM_REQUIRES_NETWORK).
+    (VM_REQUIRES_NETWORK). The network's `default_security_groups` replace those of the old network.
     """
     _validate_network(pool, self, network.ref, self.config.MAC)
-    event = nev.VifMoved(vif=self.ref, network=network.ref)
-    is_same = self.config.network == network.ref
-    return apply_vif_change(pool, context, self, event, is_same=is_same)
+    events, is_same = move_events(pool, self, network.ref), self.config.network == network.ref
+    return apply_vif_change(pool, context, self, *events, is_same=is_same)
 
 
 def _validate_network(pool: Pool, vif: Vif, network: NetworkRef, mac: str) -> None:
     """Raise an error unless the VIF can be in this network with `mac`, on the host of its guest."""
     _assert_not_being_deleted(network_of(pool, network))
-    moved = with_changes(vif, config=with_changes(vif.config, network=network, MAC=mac))
+    moved = with_changes(vif, config=with_changes(moved_vif(pool, vif.config, network), MAC=mac))
     check_trunks(pool, moved.config)
     vm = pool.vms[vif.config.VM]
     # The VIFs of a suspended VM remain attached, but the VM has no host.
@@ -246,7 +261,7 @@ def reconfigure(
         (unplugging,) = _accept_hotplug(pool, self, VifOperation.UNPLUG, context)
         return [with_changes(unplugging, replacement=settings)]
     _assert_address_changeable(pool, self)
-    return [*nic_settings_events(self.ref, settings), ev.TaskSucceeded(task=context.task)]
+    return [*nic_settings_events(pool, self.ref, settings), ev.TaskSucceeded(task=context.task)]
 
 
 @call(operation, operation=VifOperation.PLUG, role=Role.VM_ADMIN, errors=("VM_PCI_BUS_FULL",))
@@ -357,7 +372,7 @@ def _plug_replacement(
             ),
         ]
     return [
-        *nic_settings_events(vif.ref, settings),
+        *nic_settings_events(pool, vif.ref, settings),
         *reserve_address(vm, vif),
         ev.OperationAdvanced(task=operation.task, step=1, host=operation.host),
     ]

@@ -15,6 +15,7 @@ from pool_master.core.rules.allowed.vif_operations import current_vif_operations
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.device_operations import domain_error
 from pool_master.core.rules.networks.address_conflicts import nic_change_error
+from pool_master.core.rules.networks.security_groups import assert_no_trunks
 from pool_master.core.rules.networks.vifs import traffic_filter
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.network import VLAN_TAGS, Network, Vif, VifConfig
@@ -169,7 +170,9 @@ def check_trunks(pool: Pool, config: VifConfig) -> None:
         VlanTagInvalid: a tag is out of range.
         NetworkIncompatibleWithTrunks: the VIF's network is itself a VLAN, so its frames have no
             tags.
+        OperationNotAllowed: the VIF has security groups.
     """
+    assert_no_trunks(config)
     for vlan in config.trunks:
         if vlan not in VLAN_TAGS:
             raise VlanTagInvalid(str(vlan))
@@ -217,7 +220,7 @@ def _set(pool: Pool, context: Context, vif: Vif, field: str, value: Any) -> list
 
 
 def apply_vif_change(
-    pool: Pool, context: Context, vif: Vif, setting: ev.Event, *, is_same: bool
+    pool: Pool, context: Context, vif: Vif, *settings: ev.Event, is_same: bool
 ) -> list[ev.Event]:
     """Return the events that change a VIF and, if necessary, its running guest's interface.
 
@@ -225,7 +228,7 @@ def apply_vif_change(
     which updates the existing interface.
 
     Args:
-        setting: the event that changes the VIF's record.
+        settings: the events that change the VIF's record.
         is_same: the change does not affect the interface, so no host is involved.
 
     Raises:
@@ -237,7 +240,7 @@ def apply_vif_change(
     if is_same or vm.power_state is PowerState.HALTED:
         if vm.current_operations and not is_same:
             raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
-        return [setting, ev.TaskSucceeded(task=context.task)]
+        return [*settings, ev.TaskSucceeded(task=context.task)]
     if vm.power_state is not PowerState.RUNNING:
         # A suspended guest resumes with the interfaces that it had.
         expected = (PowerState.HALTED, PowerState.RUNNING)
@@ -245,10 +248,10 @@ def apply_vif_change(
     if error := domain_error(pool, vm):
         raise error
     if not vif.currently_attached:
-        return [setting, ev.TaskSucceeded(task=context.task)]
+        return [*settings, ev.TaskSucceeded(task=context.task)]
     mac = vif.config.MAC.lower()
     # Plug the VIF again, which makes the host update the existing interface.
     plugged = accept_device_operation(
         vm, vif.ref, VifOperation.PLUG, context, object_class="VIF", name=mac
     )
-    return [setting, plugged]
+    return [*settings, plugged]

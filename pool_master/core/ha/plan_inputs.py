@@ -24,7 +24,9 @@ from shared.xenapi.refs import VmRef
 
 _FieldEvent = ev.FieldSet | ev.MapKeySet | ev.MapKeyRemoved
 # The classes whose tables the planner does not read, and the modules with their events.
-_IGNORED_CLASSES: Final = frozenset({"task", "message", "subject", "VMSS", "VM_backup"})
+_IGNORED_CLASSES: Final = frozenset(
+    {"task", "message", "subject", "VMSS", "VM_backup", "security_group"}
+)
 _IGNORED_MODULES: Final = frozenset(
     x.__name__ for x in (alert, backup_events, schedule_events, subject_events)
 )
@@ -35,6 +37,7 @@ _IGNORED_EVENTS: Final = frozenset(
         *(FailoverForecastRequested, ValidationAccepted),
         # No VM uses the new object yet.
         *(sev.VdiCreated, nev.NetworkCreated, VmGroupCreated, PciGroupCreated),
+        *(nev.SecurityGroupCreated, nev.SecurityGroupDestroyed, nev.HostTunnelKeyRecorded),
     }
 )
 # The fields that the planner reads in no class.
@@ -47,7 +50,7 @@ _IGNORED_FIELDS: Final = frozenset(
         *("PV_bootloader_args", "PV_ramdisk", "PV_args"),
         *("default_SR", "suspend_SR", "suspend_image_SR", "crash_dump_SR", "space_reserve"),
         *("qos_algorithm_type", "qos_algorithm_params", "bootable", "unpluggable", "cbt_enabled"),
-        "exclude_from_backups",
+        *("exclude_from_backups", "default_security_groups"),
         *("locking_mode", "ipv4_allowed", "ipv6_allowed", "trunks", "disconnected"),
         *("software_update", "machines", "machine_shutdowns", "coordinator_bias", "wlb_enabled"),
         *("is_psr_pending", "live_patching_disabled", "migration_compression", "hostname"),

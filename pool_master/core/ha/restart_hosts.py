@@ -31,6 +31,7 @@ from pool_master.core.state.derived import cached
 from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.protocol.guest_networks import SECURITY_GROUPS
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.refs import HostRef, NetworkRef, PciGroupRef, SrRef
 
@@ -76,8 +77,12 @@ def restart_requirements(pool: Pool, vm: Vm, srs: list[SrRef]) -> tuple[Requirem
     is_unusual = is_tied or config.hardware_platform_version not in HARDWARE_VERSIONS
     if is_unusual or needs.config_error or persistent_disk_error(pool, vm):
         return None
+    filters = (SECURITY_GROUPS,) * any(vif.config.security_groups for vif in needs.vifs)
     return (
-        (_with_hardware, _Hardware(needs.pcpus, required_capabilities(config), needs.hosts)),
+        (
+            _with_hardware,
+            _Hardware(needs.pcpus, required_capabilities(config) + filters, needs.hosts),
+        ),
         *((_with_sr, sr) for sr in srs),
         *((_with_network, vif.config.network) for vif in needs.vifs),
         *([(_with_vtpm, (needs.vtpm_sr, needs.srs))] if vm.VTPMs else ()),

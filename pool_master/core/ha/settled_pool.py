@@ -71,7 +71,7 @@ def expected_device_changes(pool: Pool, tasks: Iterable[TaskRef]) -> list[ev.Eve
     events: list[ev.Event] = []
     for operation in filter(_changes_devices, filter(None, map(pool.operations.get, tasks))):
         if isinstance(operation, DeviceOperation) and operation.replacement:
-            events += nic_settings_events(VifRef(operation.device), operation.replacement)
+            events += nic_settings_events(pool, VifRef(operation.device), operation.replacement)
         elif isinstance(operation, DeviceOperation):
             events.append(_expected_connection(operation))
         elif isinstance(operation, StorageOperationRecord):

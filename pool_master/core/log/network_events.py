@@ -2,9 +2,18 @@
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.network import NetworkConfig, Uplink, VifConfig
+from pool_master.core.state.security_group import SecurityGroupConfig
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import BondMode
-from shared.xenapi.refs import BondRef, HostRef, NetworkRef, PifRef, VifRef, VlanRef
+from shared.xenapi.refs import (
+    BondRef,
+    HostRef,
+    NetworkRef,
+    PifRef,
+    SecurityGroupRef,
+    VifRef,
+    VlanRef,
+)
 from shared.xenapi.virtual_hardware import MTU_DEFAULT
 
 
@@ -27,6 +36,35 @@ class NetworkDeletionRequested(Event, frozen=True, kw_only=True):
     """The network has lost its uplink, and is destroyed when all hosts have removed their PIFs."""
 
     network: NetworkRef
+
+
+class NetworkMadePrivate(Event, frozen=True, kw_only=True):
+    """The new network spans all hosts, in an encrypted tunnel with this VXLAN ID."""
+
+    network: NetworkRef
+    tunnel_id: int
+
+
+class HostTunnelKeyRecorded(Event, frozen=True, kw_only=True):
+    """The host takes part in private networks with this public key, and this number."""
+
+    host: HostRef
+    key: str
+    number: int
+
+
+class SecurityGroupCreated(Event, frozen=True, kw_only=True):
+    """A security group was created."""
+
+    group: SecurityGroupRef
+    uuid: str
+    config: SecurityGroupConfig
+
+
+class SecurityGroupDestroyed(Event, frozen=True, kw_only=True):
+    """The security group was destroyed."""
+
+    group: SecurityGroupRef
 
 
 class NetworkUplinkSet(Event, frozen=True, kw_only=True):

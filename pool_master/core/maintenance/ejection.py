@@ -24,6 +24,7 @@ from pool_master.core.maintenance.local_disks import (
     resolve_moved_disks,
     stored_objects,
 )
+from pool_master.core.rules.access.host_keys import has_revoked_keys
 from pool_master.core.rules.allowed.host_operations import evacuation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.confirmed_losses import Confirmed, assert_confirmed
@@ -154,16 +155,6 @@ def _accept_ejection(pool: Pool, context: Context, machine: str, host: HostRef) 
         host=host,
     )
     return [accepted]
-
-
-def has_revoked_keys(pool: Pool, host: Host) -> bool:
-    """Return whether the host is being removed, and the revocation of its keys has begun.
-
-    Such a host gets no lease, although the process that renews its lease during an agent restart
-    may still request one.
-    """
-    task = pool.ejection_of(host.uuid)
-    return task is not None and pool.tasks[task].progress >= KEY_REVOCATION_PROGRESS
 
 
 def decide_unstarted_ejections(pool: Pool) -> list[ev.Event]:

@@ -14,7 +14,8 @@ from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
 from shared.limits.names import is_guest_address
-from shared.protocol.requests.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
+from shared.protocol.guest_networks import GuestNic
+from shared.protocol.requests.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 

@@ -1,7 +1,8 @@
 """API methods of the network class, and discovery of networks from hosts' bridges."""
 
+from itertools import count
 from string import digits
-from typing import Annotated
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
@@ -11,21 +12,33 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.managed_state import owning_job
 from pool_master.core.rules.networks.network_mapping import DISCOVERED_NAME_PREFIX, counterpart
 from pool_master.core.rules.networks.pifs import needs_uplink, pif_ids, pifs_of
+from pool_master.core.rules.networks.security_groups import checked_names
+from pool_master.core.rules.networks.vifs import NO_PRIVATE_NETWORKS, private_networks
 from pool_master.core.schema.datamodel import command, query, record_of
 from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.names import is_interface_name, validate
+from shared.protocol.guest_networks import (
+    PRIVATE_MTU_DEFAULT,
+    PRIVATE_NETWORKS,
+    TUNNEL_IDS,
+    private_bridge,
+)
 from shared.protocol.messages import HostNetwork
 from shared.xenapi.enums import JobPurpose, NetworkPurpose, Role
 from shared.xenapi.errors import (
     BridgeNameExists,
     NetworkContainsPif,
     NetworkContainsVif,
+    OperationNotAllowed,
     ValueNotSupported,
 )
 from shared.xenapi.refs import HostRef, NetworkRef, VifRef, derive, derive_ref
 from shared.xenapi.virtual_hardware import MTU_DEFAULT
+
+# Each host has a bridge, a tunnel and possibly a condition for each.
+PRIVATE_NETWORKS_MAX: Final = 200
 
 
 def created_network(context: Context) -> NetworkRef:
@@ -47,7 +60,9 @@ def create(
     """
     if created_network(context) in pool.networks:
         return []
-    config = args
+    config = with_changes(
+        args, default_security_groups=checked_names(pool, args.default_security_groups)
+    )
     _validate_purposes(config.purpose)
     taken = {network.config.bridge for network in pool.networks.values()}
     if config.bridge:
@@ -81,6 +96,32 @@ def create_for_job(
     """
     job = owning_job(purpose, job_id)
     return [with_changes(created, job=job) for created in create(pool, context, args)]
+
+
+@call(command, role=Role.POOL_OPERATOR, result=created_network)
+def create_private(
+    pool: Pool, context: Context, args: Annotated[NetworkConfig, record_of("network")]
+) -> list[ev.Event]:
+    """vmpool extension: create a network that spans all hosts through an encrypted tunnel.
+
+    Hosts that join later have it too. The pool chooses the bridge. An `MTU` of 0 or 1500 gives 1370,
+    which fits into a packet of 1500 bytes. The call fails unless a host supports private networks.
+    """
+    if created_network(context) in pool.networks:
+        return []
+    if not any(PRIVATE_NETWORKS in host.capabilities for host in pool.hosts.values()):
+        raise OperationNotAllowed(f"no host can have a private network: {NO_PRIVATE_NETWORKS}")
+    if len(private_networks(pool)) >= PRIVATE_NETWORKS_MAX:
+        raise OperationNotAllowed(f"a pool can have {PRIVATE_NETWORKS_MAX} private networks")
+    # A host that is away may still have a deleted network, so its ID is not used again.
+    first = int(derive(context.command_id, "tunnel")[:8], 16)
+    taken = {network.config.bridge for network in pool.networks.values()}
+    ids = (TUNNEL_IDS[number % len(TUNNEL_IDS)] for number in count(first))
+    tunnel_id = next(x for x in ids if private_bridge(x) not in taken)
+    mtu = PRIVATE_MTU_DEFAULT if args.MTU in {0, MTU_DEFAULT} else args.MTU
+    config = with_changes(args, bridge=private_bridge(tunnel_id), managed=True, MTU=mtu)
+    made = nev.NetworkMadePrivate(network=created_network(context), tunnel_id=tunnel_id)
+    return [*create(pool, context, config), made]
 
 
 @call(query)

@@ -154,6 +154,8 @@ def guard_unconnected(pool: Pool, network: Network, host: HostRef) -> None:
 
     The error names the PIF of `host` if there is one.
     """
+    if network.tunnel_id:
+        raise OperationNotAllowed(f"{network.config.name_label} is private, and can have no uplink")
     if connected_by := pool.linked_refs("network.PIFs", network.ref):
         pif = pif_on(pool, host, network.ref) or pool.pifs[PifRef(connected_by[0])]
         raise NetworkAlreadyConnected(pif.host, pif.ref)

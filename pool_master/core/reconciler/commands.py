@@ -24,6 +24,7 @@ from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import decide_unsendable_command, stale_command_id
 from pool_master.core.rules.hardware.vtpms import awaited_vtpm_state
 from pool_master.core.rules.internal_errors import describe_exception
+from pool_master.core.rules.networks.vifs import needs_policy
 from pool_master.core.rules.outdated_hosts import is_new_work
 from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
@@ -35,12 +36,16 @@ from pool_master.core.storage.expected_generations import expected_generations
 from shared.limits.quotas import POOL, owner_of
 from shared.protocol.messages import (
     VTPM_STATE,
+    AttachNic,
     CancelCommand,
     DiscardVtpm,
     FailCommand,
     ForgetDomain,
     HostAction,
     HostCommand,
+    RestartDomain,
+    ResumeDomain,
+    StartDomain,
     image_name,
 )
 from shared.protocol.version import outdated_host_error
@@ -117,7 +122,17 @@ def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
         action=action,
         owner=_owner(pool, operation),
         generations=expected_generations(pool, operation, action),
+        needs_policy=_needs_policy(pool, operation, action),
     )
+
+
+def _needs_policy(pool: Pool, operation: HostOperationRecord, action: HostAction) -> bool:
+    """Return whether the action creates or changes a NIC that depends on the host's policy."""
+    # The NIC may just have lost its last group.
+    if isinstance(action, AttachNic) and pool.security_groups:
+        return True
+    has_nics = isinstance(action, StartDomain | RestartDomain | ResumeDomain | AttachNic)
+    return has_nics and needs_policy(pool, operation.vm)
 
 
 def _owner(pool: Pool, operation: HostOperationRecord) -> str:

@@ -264,6 +264,7 @@ def describe_condition(pool: Pool, condition: HostCondition, *, with_detail: boo
         network = pool.networks.get(network_of(pool, condition))
         subject = f"the network {network.config.name_label if network else name}"
         predicate = "is down" if condition.failure is Failure.FAILS else predicate
+        predicate = "lacks a tunnel" if condition.failure is Failure.LOW else predicate
     elif dependency is Dependency.DISK:
         subject, predicate = (
             f"the {name}",

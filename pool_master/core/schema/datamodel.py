@@ -164,6 +164,7 @@ REF_CLASSES: Final[Mapping[object, str]] = {
     refs.PciGroupRef: "PCI_group",
     refs.CrashdumpRef: "crashdump",
     refs.VmGroupRef: "VM_group",
+    refs.SecurityGroupRef: "security_group",
     refs.VmssRef: "VMSS",
     refs.VmBackupRef: "VM_backup",
     refs.MessageRef: "message",

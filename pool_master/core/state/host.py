@@ -62,6 +62,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             their disks are verified.
         peer_address: the address at which other hosts query the agent about its lease.
         machine: the identity of the machine that gets the host's leases.
+        tunnel_key: the host's public key in the mesh of the private networks.
+        tunnel_number: the number that identifies it there.
         free_interfaces: the MAC address of each NIC that is in no bridge or bond, by name.
         storage_directories: the `storage_directory` and `iso_directory` of the agent.
         forgotten_directories: those of them whose SR a user has removed from the pool.
@@ -110,6 +112,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     boot_time_s: int = 0
     machine: MachineIdentity = MachineIdentity()
     free_interfaces: StringMap = NO_ENTRIES
+    tunnel_key: str = ""
+    tunnel_number: int = 0
     storage_directories: tuple[str, ...] = ()
     forgotten_directories: tuple[str, ...] = ()
     usb_devices: tuple[UsbDevice, ...] = ()

@@ -82,6 +82,10 @@ class NetworkConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
         NetworkDefaultLockingMode,
         runtime("whether VIFs with locking_mode network_default may send and receive traffic"),
     ] = NetworkDefaultLockingMode.UNLOCKED
+    default_security_groups: Annotated[
+        tuple[str, ...],
+        constructor("vmpool extension: the names of the security groups for new and moved VIFs"),
+    ] = ()
 
 
 class Uplink(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -102,6 +106,7 @@ class Network(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """network: a virtual network to which VIFs connect.
 
     If its `uplink` is a VLAN, every host that has the trunk network connects this network too.
+    A private network has a `tunnel_id`, which is its VXLAN ID.
     """
 
     ref: NetworkRef
@@ -109,6 +114,7 @@ class Network(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     uplink: Uplink | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     job: OwningJob | None = None
+    tunnel_id: int = 0
     is_being_deleted: Annotated[
         bool, runtime("vmpool extension: network.uninstall waits for hosts to remove their PIFs")
     ] = False
@@ -158,6 +164,13 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         tuple[int, ...],
         constructor(
             "the allowed VLANs, with 0 for untagged frames; empty allows all", range=VLAN_RANGE
+        ),
+    ] = ()
+    security_groups: Annotated[
+        tuple[str, ...],
+        constructor(
+            "vmpool extension: the names of the groups whose rules allow traffic; empty allows all",
+            role=Role.POOL_OPERATOR,
         ),
     ] = ()
     disconnected: Annotated[

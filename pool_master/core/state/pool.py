@@ -35,6 +35,7 @@ from pool_master.core.state.pci import Pci, PciGroup
 from pool_master.core.state.pool_record import Certificate, PoolRecord
 from pool_master.core.state.protection.backup import BackupJobRecord, VmBackup
 from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
+from pool_master.core.state.security_group import SecurityGroup
 from pool_master.core.state.sr_access import SrAccess
 from pool_master.core.state.sr_generation import SrGeneration
 from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperationRecord, Vbd, Vdi
@@ -66,6 +67,7 @@ from shared.xenapi.refs import (
     PifRef,
     PoolRef,
     PusbRef,
+    SecurityGroupRef,
     SmRef,
     SrRef,
     SubjectRef,
@@ -178,6 +180,7 @@ class Pool:
     vm_metrics: Records[VmMetricsRef, VmMetrics] = attribute(default_factory=Table)
     vm_guest_metrics: Records[VmGuestMetricsRef, VmGuestMetrics] = attribute(default_factory=Table)
     alerts: Records[MessageRef, Alert] = attribute(default_factory=Table)
+    security_groups: Records[SecurityGroupRef, SecurityGroup] = attribute(default_factory=Table)
     vm_groups: Records[VmGroupRef, VmGroup] = attribute(default_factory=Table)
     vm_backups: Records[VmBackupRef, VmBackup] = attribute(default_factory=Table)
     snapshot_schedules: Records[VmssRef, Vmss] = attribute(default_factory=Table)

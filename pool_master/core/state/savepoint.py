@@ -29,7 +29,7 @@ DIGEST_STEP_BYTES: Final = 4_096
 # Increase this whenever a record changes so that old savepoints decode incorrectly, or old events
 # are applied or indexed differently. Otherwise, masters that start from a savepoint would differ
 # from those that replay the log. tests/golden/replay.py detects such changes.
-SAVEPOINT_SCHEMA: Final = 71
+SAVEPOINT_SCHEMA: Final = 72
 
 # Indexes have pairs as keys, and the other tables have references.
 _KEY: Final = str | tuple[str, str]

@@ -11,7 +11,7 @@ from pool_master.core.rules.hardware.vtpms import (
     vtpm_incarnation_min,
     vtpms_of,
 )
-from pool_master.core.rules.networks.vifs import nics_on
+from pool_master.core.rules.networks.vifs import needs_policy, nics_on
 from pool_master.core.rules.storage.disks import (
     backing_locations,
     can_access_sr,
@@ -171,6 +171,7 @@ def incoming_vm_permit(
         source=source,
         files=tuple(dict.fromkeys(file for file in files if file)),
         networks=tuple(dict.fromkeys(name for name in networks if name)),
+        needs_policy=needs_policy(pool, vm.ref),
     )
 
 

@@ -39,6 +39,7 @@ from pool_master.core.rules.copying.seed_disks import unread_seeds
 from pool_master.core.rules.hardware.hardware_version import clone_platform
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import inherited_job
+from pool_master.core.rules.networks.security_groups import derived_vif
 from pool_master.core.rules.networks.vifs import copies_of_vifs
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
@@ -319,8 +320,9 @@ def _clone_events(
     created, configs = new_vm(identity, config), []
     for vif in inherited_vifs(pool, vm, role):
         permitted, dropped = drop_privileges(role, vif.config)
+        permitted, notes = derived_vif(pool, permitted)
         configs.append(permitted)
-        adjustments += label_with_device(f"VIF {permitted.device}", dropped)
+        adjustments += label_with_device(f"VIF {permitted.device}", [*dropped, *notes])
     vbds, unread = [], {x.config.userdevice for x in unread_seeds(pool, vm)}
     for vbd in copy_vbds(pool, vm.ref, created.vm, disks, identity):
         allowed, dropped = drop_privileges(role, inherited_vbd(pool, vm, vbd.config, role))

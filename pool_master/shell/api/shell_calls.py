@@ -61,6 +61,7 @@ from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.jobs.job_queue import GetJobs, current_jobs
 from pool_master.core.log.access_events import LoggedOut
 from pool_master.core.log.events import ActorKind
+from pool_master.core.networks.security_groups import GetFilterStatus
 from pool_master.core.protection.backup.credentials import GetBackupSecrets, SetBackupSecrets
 from pool_master.core.protection.site_replication.accounts import (
     GetAuthority,
@@ -103,6 +104,7 @@ from pool_master.shell.api.tickets import Tickets
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.audit.task_titles import task_titles
 from pool_master.shell.hosts.console_logs import fetch_console_log
+from pool_master.shell.hosts.network_policies import read_filter_status
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.http.peers import Peer
@@ -119,7 +121,7 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.jobs import SiteJob, WorkerHeartbeat, encode_job
 from shared.xenapi.methods import APPLY_CHANGES
-from shared.xenapi.refs import SessionRef, VmRef
+from shared.xenapi.refs import SessionRef
 
 LOGIN: Final = next(m for m in SESSION_MODEL.methods if m.name == "login_with_password")
 
@@ -212,8 +214,8 @@ class ShellCalls:
             return await self._logins.execute(caller, request, services)
         if isinstance(request, ConfirmTime):
             return await _confirm_time(caller, services)
-        if isinstance(request, GetConsoleLog):
-            return await self._read_console_log(caller, request.self, services)
+        if isinstance(request, GetConsoleLog | GetFilterStatus):
+            return await self._ask_about_guest(caller, request, services)
         if isinstance(request, GetImages):
             catalog = await read_catalog(self.image_catalog_file)
             return list_images(services.writer.pool, catalog.entries)
@@ -319,9 +321,13 @@ class ShellCalls:
         assert isinstance(request, MetricsRequest)
         return await handle_metrics_call(self._hosts, pool, request, now)
 
-    async def _read_console_log(self, caller: Caller, ref: VmRef, services: LeaderServices) -> str:
-        """Record the access in the event log, and then return the VM's console log."""
-        writer = services.writer
+    async def _ask_about_guest(
+        self, caller: Caller, request: GetConsoleLog | GetFilterStatus, services: LeaderServices
+    ) -> Any:
+        """Return what hosts know of a VM. An access to its console log is recorded first."""
+        writer, ref = services.writer, request.self
+        if isinstance(request, GetFilterStatus):
+            return await read_filter_status(self._hosts, writer.pool, vm_of(writer.pool, ref))
         await writer.submit(caller.proposal(lambda pool: decide_console_log_read(pool, ref)))
         return await fetch_console_log(self._hosts, writer.pool, vm_of(writer.pool, ref))
 

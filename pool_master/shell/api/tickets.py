@@ -31,6 +31,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
 from shared.limits.quotas import TICKETS
+from shared.protocol.guest_networks import SECURITY_GROUPS
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
@@ -104,6 +105,7 @@ class Tickets:
             MASTERS: masters,
             AUTHORITY: self.authority(),
             HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
+            SECURITY_GROUPS: "true",
         }
 
     def find(self, ticket: str) -> Ticket | None:

@@ -34,11 +34,11 @@ from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.leases.machine_identity import decide_boot_accepted, identity_refusal
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.maintenance.ejection import has_revoked_keys
 from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.inventory import decide_watchdog_seen
 from pool_master.core.reconciler.reports import UnknownHost, decide_report
 from pool_master.core.reconciler.restored import suspended_vms
+from pool_master.core.rules.access.host_keys import has_revoked_keys
 from pool_master.core.rules.internal_errors import operation_label
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
@@ -49,7 +49,9 @@ from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.generation_requests import GenerationRequests
 from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
 from pool_master.shell.hosts.log_marks import LogMarks
+from pool_master.shell.hosts.network_policies import NetworkPolicies
 from pool_master.shell.hosts.peer_directory import PeerDirectory
+from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.hosts.rejected_hosts import RejectedHosts
 from pool_master.shell.hosts.sr_requests import SrRequests
 from pool_master.shell.hosts.unbound_lists import UnboundLists
@@ -62,6 +64,7 @@ from shared.process.event_loop import loop_time
 from shared.protocol.codec import DecodeError, decode, encode, tag_of
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.fields import struct_from
+from shared.protocol.guest_networks import AdoptConnections, PolicyRequest
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     FORGOTTEN,
@@ -81,6 +84,7 @@ from shared.protocol.messages import (
     ReportBatch,
     ReportBody,
 )
+from shared.protocol.sr_generations import GenerationRequest
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.errors import InternalError, XenApiError
@@ -163,6 +167,7 @@ class HostLink:
         self.unbound = UnboundLists(writer)
         self._sr_requests, self._generations = SrRequests(writer), GenerationRequests(writer)
         self._conditions = ConditionRecorder(writer)
+        self._policies = NetworkPolicies(writer, HostQueries(bus, topics))
         self.rejected_hosts = RejectedHosts()
         self.heartbeats = HeartbeatMonitor(writer, leases)
         writer.listeners.append(self._on_commit)
@@ -191,6 +196,7 @@ class HostLink:
                 detector.power.run,
                 self.heartbeats.run,
                 self._generations.record_collected,
+                self._policies.run,
             ):
                 group.create_task(self._internal_errors.run_with_restarts(loop.__qualname__, loop))
 
@@ -212,13 +218,9 @@ class HostLink:
         batch = self._decode_reports(host, data)
         if not self._machine_of(host).is_same_boot(batch.boot_id):
             return None  # A new boot may report only after its lease request is accepted.
-        if batch.generation_request is not None:
+        if request := batch.generation_request or batch.policy_request or batch.connections:
             is_trusted = await self.marks.wait_until_trusted()
-            return (
-                await self._generations.answer(host, batch.generation_request)
-                if is_trusted
-                else None
-            )
+            return await self._answer(host, request) if is_trusted else None
         # A request for an SR does not wait for the host's reports, or for its other SRs.
         sender = host if batch.sr_request is None else f"{host}/{batch.sr_request.sr_uuid}"
         if sender in self._reporting:
@@ -240,6 +242,17 @@ class HostLink:
             return ACKNOWLEDGEMENT
         finally:
             self._reporting.discard(sender)
+
+    async def _answer(
+        self, host: str, request: GenerationRequest | PolicyRequest | AdoptConnections
+    ) -> bytes | None:
+        match request:
+            case GenerationRequest():
+                return await self._generations.answer(host, request)
+            case PolicyRequest():
+                return await self._policies.answer(host, request)
+            case AdoptConnections():
+                return await self._policies.relay(host, request)
 
     def _decode_reports(self, sender: str, data: bytes) -> ReportBatch:
         """Decode a batch of reports; record an invalid one as rejected, and return it empty."""

@@ -198,6 +198,10 @@ _SENTENCES: Final[dict[str, str]] = {
     "PifForgotten": "the PIF {pif} was removed",
     "NetworkDeletionRequested": "the network {network} is being deleted on all hosts",
     "NetworkUplinkSet": "the uplink of the network {network} was changed",
+    "NetworkMadePrivate": "the network {network} was extended to all hosts",
+    "HostTunnelKeyRecorded": "{host} joined the private networks with a new key",
+    "SecurityGroupCreated": "the security group {group} was created",
+    "SecurityGroupDestroyed": "the security group {group} was deleted",
     "BondCreated": "the bond {pif} was created from {members}",
     "VlanCreated": "VLAN {tag} was created on {tagged_PIF} as {untagged_PIF}",
     "AlertRaised": "alert: {body}",
@@ -425,6 +429,7 @@ _CAUSE_DESCRIPTIONS: Final = {
     "DomainChanged": "the host observed a change",
     "GuestChanged": "the host observed a change in the guest",
     "HostInventory": "the host reported its inventory",
+    "PolicyRequest": "the host reported on its security groups or private networks",
     "SrRequest": "the host reported its use of an SR",
     "connections to shared LUNs": "connections to storage",
 }

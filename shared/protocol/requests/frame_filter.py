@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from shared.protocol.guest_networks import GuestNic
 from shared.protocol.requests.drift import Drift, PoolBridges
 
 # The capability of a host that runs the frame filter.
@@ -28,13 +29,6 @@ class Attachment(Struct, frozen=True, kw_only=True, omit_defaults=True):
     macs: tuple[str, ...] = ()
     bridge: str = ""
     vlan: int = -1
-
-
-class GuestNic(Struct, frozen=True, order=True):
-    """A network interface of a domain. A MAC address is unique only within one VM."""
-
-    vm_uuid: str
-    mac: str
 
 
 class FilterPolicy(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -182,6 +182,32 @@ def test_a_network_in_use_by_a_halted_vm_is_not_deleted(stage: Stage, vm: Manage
     network.destroy()
 
 
+def test_security_groups_and_a_private_network_follow_the_configuration(
+    stage: Stage, vm: Managed
+) -> None:
+    group = Managed(stage.admin, "security_group", name="web", rules=["IN tcp 443,80"]).apply()
+    group.assert_empty_plan()
+    network = Managed(stage.admin, "network", name="backend", private=True).apply()
+    network.assert_empty_plan()
+    other = Managed(
+        stage.admin, "network", name="other", private=True, security_groups=["web"]
+    ).apply()
+
+    def groups_after(target: Managed, names: list[str]) -> list[str]:
+        vm.apply(nics={"0": {"network": target.id, "security_groups": names}}).assert_empty_plan()
+        (vif,) = stage.record(vm.id)["VIFs"]
+        return list(stage.admin.call("VIF.get_security_groups", vif))
+
+    assert groups_after(network, ["web"]) == ["web"]
+    group.apply(rules=["out any"]).assert_empty_plan()
+    assert groups_after(other, []) == []
+    assert groups_after(network, ["web"]) == ["web"]
+    assert groups_after(network, []) == []
+    vm.apply(nics={})
+    for each in (network, other, group):
+        each.destroy()
+
+
 def test_only_its_own_pool_can_declare_a_vm_deleted(
     stage: Stage, vm: Managed, pool: RunningPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

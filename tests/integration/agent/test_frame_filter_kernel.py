@@ -20,12 +20,8 @@ from host_agent.core.networks.filter_state import Tap
 from host_agent.core.networks.frame_rules import LOCK_TABLE
 from host_agent.shell.networks import enforcement, frame_filter, probes
 from shared.process.background import in_background
-from shared.protocol.requests.frame_filter import (
-    Attachment,
-    FilterPolicy,
-    GuestNic,
-    SyncFrameFilter,
-)
+from shared.protocol.guest_networks import GuestNic
+from shared.protocol.requests.frame_filter import Attachment, FilterPolicy, SyncFrameFilter
 from tests.support.lab import frames as f
 from tests.support.lab.hostile_guests import router_advertisements
 from tests.support.linux.network import ip, new_network_namespace

@@ -94,7 +94,11 @@ def run_under_linux(
                 # test machine.
                 running.terminate()
                 running.wait()
-        text = console.read_text(errors="replace")
+        return result_of(console.read_text(errors="replace"))
+
+
+def result_of(text: str) -> CommandResult:
+    """Return the result of the command in an `initramfs`, given the console's output."""
     ended = re.search(r"^ended with (\d+)$", text, re.M)
     return CommandResult(int(ended[1]) if ended else -1, text)
 
@@ -248,7 +252,7 @@ def _on_one_cpu(number: int) -> tuple[str, ...]:
 def _prepare_kernel(layer: Path, work: Path, command: str, *, memory: str) -> list[str]:
     """Write an initramfs that runs `command` into `work`, and return the kernel's command line."""
     with (work / "initrd").open("wb") as output:
-        write_archive(output, _initramfs(layer, _START.replace("{command}", command).encode()))
+        write_archive(output, initramfs(layer, command))
     return [
         *(str(layer / "usr/bin/linux.uml"), f"mem={memory}", f"initrd={work}/initrd"),
         *("con=null", "con0=null,fd:1", "quiet", f"uml_dir={work}", f"packages={layer}"),
@@ -256,14 +260,16 @@ def _prepare_kernel(layer: Path, work: Path, command: str, *, memory: str) -> li
     ]
 
 
-def package_layer(cache: Path, packages: tuple[str, ...]) -> Path:
+def package_layer(
+    cache: Path, packages: tuple[str, ...], kernel: tuple[str, ...] = ("user-mode-linux",)
+) -> Path:
     """Return the cached directory with the kernel, its modules and the packages.
 
     It is built on first use.
     """
     simulated = ["apt-get", "install", "--simulate", "--no-install-recommends", *_ALWAYS, *packages]
     missing = re.findall(r"^Inst (\S+)", run(simulated), flags=re.MULTILINE)
-    names = ("user-mode-linux", "busybox-static", *missing)
+    names = (*kernel, "busybox-static", *missing)
     layer = cache.resolve() / f"packages-{hashlib.sha256(repr(names).encode()).hexdigest()[:12]}"
     if not layer.exists():
         cache.mkdir(parents=True, exist_ok=True)
@@ -284,7 +290,8 @@ def _finish_layer(layer: Path) -> None:
         if old.exists():
             subprocess.run(["cp", "-a", f"{old}/.", str(layer / "usr" / old.name)], check=True)
             shutil.rmtree(old)
-    (layer / "usr/lib/uml/modules").rename(layer / "usr/lib/modules")
+    with suppress(FileNotFoundError):
+        (layer / "usr/lib/uml/modules").rename(layer / "usr/lib/modules")
     (modules,) = (layer / "usr/lib/modules").iterdir()
     (layer / "lib").symlink_to("usr/lib")
     argv = [str(layer / "usr/bin/busybox"), "depmod", "-b", str(layer), modules.name]
@@ -295,7 +302,8 @@ def _finish_layer(layer: Path) -> None:
     (layer / "usr/local/sbin/modprobe").symlink_to("/usr/bin/busybox")
 
 
-def _initramfs(layer: Path, start: bytes) -> list[CpioEntry]:
+def initramfs(layer: Path, command: str) -> list[CpioEntry]:
+    """Return the files with which a kernel mounts its root and runs `command`."""
     directories = ("bin", "dev", "disk", "machine", "packages", "proc", "root", "sys")
     return [
         *(directory(path) for path in directories),
@@ -303,5 +311,5 @@ def _initramfs(layer: Path, start: bytes) -> list[CpioEntry]:
         executable("bin/busybox", (layer / "usr/bin/busybox").read_bytes()),
         symlink("bin/sh", "busybox"),
         executable("init", _INIT.read_bytes()),
-        executable("start", start),
+        executable("start", _START.replace("{command}", command).encode()),
     ]

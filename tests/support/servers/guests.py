@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from deploy.lab.guest import build_guest
 from deploy.lab.hosts import default_cache
+from tests.support.linux.image import build_linux
 from tests.support.pool import until
 from tests.support.servers.pool import OPERATION_TIMEOUT_S, ServerPool
 from vmpool.client.errors import ApiError
@@ -98,6 +99,12 @@ def lab_kernel(pool: ServerPool) -> str:
 def lab_guest(pool: ServerPool) -> tuple[str, ...]:
     """Return the options of `vmpool vm create` for the lab's guest with one disk."""
     return (*SMALL, f"--kernel={lab_kernel(pool)}", f"--args=vmpool.mark={MARK}")
+
+
+def linux_files(pool: ServerPool) -> tuple[str, str]:
+    """Return the options of `vmpool vm create` for the kernel and the ramdisk of Linux."""
+    linux = build_linux(default_cache())
+    return f"--kernel={pool.add_kernel(linux.kernel)}", f"--ramdisk={pool.add_kernel(linux.initrd)}"
 
 
 def unique_name(prefix: str) -> str:

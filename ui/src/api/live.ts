@@ -42,6 +42,7 @@ const DETAIL_CLASSES: ClassName[] = [
   "pif",
   "subject",
   "vm_backup",
+  "security_group",
   "vm_group",
   "vmss",
 ];

@@ -316,6 +316,7 @@ export function nameOf(ref: Ref): string {
     records.vm,
     records.vdi,
     records.vm_group,
+    records.security_group,
     records.vmss,
   ]) {
     const name = table.value.get(ref)?.name_label;

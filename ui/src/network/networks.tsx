@@ -18,6 +18,7 @@ import { IconButton } from "../icon";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import type { ObjectAction } from "../object-actions";
 import { useSnapshotRecords } from "../api/snapshot-records";
+import { DefaultGroupsForm, SecurityGroups, securityGroups } from "./security-groups";
 import { spelled } from "../spellings";
 
 const LISTED_NAMES_MAX = 3;
@@ -62,6 +63,7 @@ const usersOf = (network: Network) => [
 const vmsOf = (network: Network) => usersOf(network).filter((vm) => !vm.is_a_snapshot);
 
 function typeOf(network: Network): string {
+  if (network.is_private) return "Private";
   const pifs = pifsOf(network);
   const tag = pifs.find((pif) => pif.VLAN >= 0)?.VLAN;
   if (tag !== undefined) return `VLAN ${tag}`;
@@ -124,10 +126,25 @@ export function NetworksView() {
         columns={COLUMNS}
         keyOf={(network) => network.ref}
         nameOf={(network) => `Network ${network.name_label}`}
-        actions={renderActions}
+        actions={(network) => (
+          <>
+            {securityGroups().length > 0 && (
+              <FormDialog
+                label={`Default security groups of ${network.name_label}`}
+                icon="protection"
+                isCompact
+                method="network.set_default_security_groups"
+              >
+                {(close) => <DefaultGroupsForm network={network} close={close} />}
+              </FormDialog>
+            )}
+            {renderActions(network)}
+          </>
+        )}
         bulkActions={BULK_ACTIONS}
         empty={<EmptyState icon="network" title="No networks" />}
       />
+      <SecurityGroups />
     </>
   );
 }
@@ -137,6 +154,11 @@ function Connections({ network }: { network: Network }) {
   if (network.is_being_deleted) {
     const awaited = hosts.value.filter((host) => pifs.some((pif) => pif.host === host.ref));
     return <span class="detail">Being deleted, waiting for {formatNames(awaited)}</span>;
+  }
+  if (network.is_private) {
+    const able = hosts.value.filter((host) => host.capabilities.includes("private-networks"));
+    const connected = new Set(able.map((host) => host.ref));
+    return <Connectivity connectedHosts={connected} isPoolWide of={network} />;
   }
   if (pifs.length === 0) return <span class="detail">Within each host</span>;
   return (
@@ -256,22 +278,36 @@ interface NetworkSpec {
   /** For a bond: the names of its interfaces, and whether it uses LACP. */
   bond: string;
   lacp: boolean;
+  isPrivate: boolean;
 }
 
-/** Create a network on all hosts. Without a VLAN ID or bond, the network is host-internal. */
-function createNetwork({ name, mtu, tag, carrier, bond, lacp }: NetworkSpec): Promise<Ref> {
+/** Create a network on all hosts. Without a VLAN ID or bond, it is private or host-internal. */
+function createNetwork({
+  name,
+  mtu,
+  tag,
+  carrier,
+  bond,
+  lacp,
+  isPrivate,
+}: NetworkSpec): Promise<Ref> {
   const record = { name_label: name, MTU: mtu };
   if (tag) {
     const trunk = pifsOf(records.network.value.get(carrier)!)[0]!;
     return runTask("network.create_with_VLAN", record, trunk.ref, Number(tag));
   }
-  if (!bond) return runTask("network.create", record);
+  if (!bond) return runTask(isPrivate ? "network.create_private" : "network.create", record);
   const devices = bond.split(/[\s,]+/).filter(Boolean);
   return runTask("network.create_with_bond", record, devices, lacp ? "lacp" : "active-backup");
 }
 
 /** The network types. Each has its own form fields. */
-const KINDS = { vlan: "VLAN", bond: "Bond", host: "Host-internal" };
+const KINDS = {
+  vlan: "VLAN",
+  bond: "Bond",
+  private: "Private (encrypted, on all hosts)",
+  host: "Host-internal",
+};
 
 function NewNetwork({ close, cancel }: FormControls) {
   const isBusy = useSignal(false);
@@ -290,6 +326,7 @@ function NewNetwork({ close, cancel }: FormControls) {
       carrier: values.text("carrier"),
       bond: values.text("bond"),
       lacp: values.has("lacp"),
+      isPrivate: kind === "private",
     };
     isBusy.value = true;
     return reportFailure(
@@ -331,7 +368,7 @@ function NewNetwork({ close, cancel }: FormControls) {
         name="mtu"
         min="68"
         max="65535"
-        placeholder={String(DEFAULT_MTU)}
+        placeholder={kind === "private" ? "Automatic" : String(DEFAULT_MTU)}
       />
       <div class="buttons">
         {cancel}

@@ -40,6 +40,7 @@ const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> =
     "migration-rate-mib": ["Migration rate", "MiB/s"],
     "migration-stall-timeout-s": ["Stall timeout", "seconds"],
   },
+  Networks: { "nic-connections": ["Connections of a filtered NIC"] },
   Storage: { "live-pull": ["Live merge of the last image"] },
   "Replication to other hosts": {
     "replication-every-s": ["Replication interval", "seconds"],

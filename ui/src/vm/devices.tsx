@@ -20,6 +20,7 @@ import {
   type FormValues,
 } from "../form";
 import { ExplainLink } from "../history/explanation";
+import { chosenGroups, GroupChoices } from "../network/security-groups";
 import { NumberField } from "../number-field";
 import { formatBytes, formatCount, nameOf } from "../model/view";
 import { DiskActions } from "../storage/disk";
@@ -307,6 +308,8 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   const addresses = Object.entries(guest?.networks ?? {}).flatMap(([key, value]) =>
     key.startsWith(`${vif.device}/`) ? [value] : [],
   );
+  const groups =
+    vif.security_groups.length > 0 && `security groups: ${vif.security_groups.join(", ")}`;
   const disabledReason = whyNotRemovable(vif);
   const toggle = vif.disconnected ? "Connect" : "Disconnect";
 
@@ -344,7 +347,9 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
         {vif.disconnected && <Badge tone="warning">disconnected</Badge>}
         <PendingBadge device={vif} />
         <div class="detail">
-          {[vif.MAC, ...new Set(addresses), describeLimits(vif)].filter(Boolean).join(" · ")}
+          {[vif.MAC, ...new Set(addresses), describeLimits(vif), groups]
+            .filter(Boolean)
+            .join(" · ")}
         </div>
       </div>
       <div class="actions">
@@ -399,6 +404,7 @@ const MacField = ({ mac }: { mac?: string }) => (
 function InterfaceForm({ vif, close }: { vif: Vif; close: () => void }) {
   // The record when the form was opened: only fields that differ from it are saved.
   const { value: original } = useSignal(vif);
+  const mayAssign = isPermitted("VIF.set_security_groups");
 
   async function save(values: FormValues) {
     const [network, mac] = [values.text("network"), values.text("mac")];
@@ -421,6 +427,9 @@ function InterfaceForm({ vif, close }: { vif: Vif; close: () => void }) {
     const changes = new Changes();
     changes.expect("VIF", vif.ref, "network", original.network);
     changes.expect("VIF", vif.ref, "MAC", original.MAC);
+    const shown = original.security_groups;
+    if (mayAssign)
+      changes.set("VIF", vif.ref, "security_groups", shown, chosenGroups(values, shown));
     if (isNewMac || network !== original.network)
       changes.add("VIF.reconfigure", vif.ref, network, mac);
     await changes.apply();
@@ -436,6 +445,7 @@ function InterfaceForm({ vif, close }: { vif: Vif; close: () => void }) {
         options={optionsOf(usableNetworks())}
       />
       <MacField mac={original.MAC} />
+      <GroupChoices chosen={original.security_groups} disabled={!mayAssign} />
       <p class="detail">
         A running guest is moved to the network immediately. A guest whose network configuration
         names the MAC address, as that of cloud-init does, must be adapted to a new address.

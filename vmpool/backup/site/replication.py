@@ -434,7 +434,7 @@ class SiteReplicator:
         """Give the remote VM the same VIFs, in the corresponding networks of the remote pool.
 
         Remote VIFs that differ, or that the snapshot lacks, are destroyed. Exemptions from the
-        frame filter are not copied.
+        frame filter are not copied. A VIF whose security groups that pool lacks is disconnected.
         """
         replica, missing_vifs = self._replica, dict[str, Fields]()
         for vif in self._snapshot.vifs:
@@ -443,6 +443,14 @@ class SiteReplicator:
             missing_vifs[vif["device"]] = {**vif, "VM": replica, "network": network}
             # Each pool decides on its own exemptions from the frame filter.
             missing_vifs[vif["device"]].pop("frame_filter_exempt", None)
+            if not vif.get("security_groups"):  # It gets the default groups of its network there.
+                missing_vifs[vif["device"]].pop("security_groups", None)
+            elif lacking := self._missing_groups(vif["security_groups"]):
+                missing_vifs[vif["device"]]["disconnected"] = True
+                self._omit(
+                    f"replicated with its NIC {vif['device']} disconnected, because pool "
+                    f"{self.remote_name} lacks the security group {', '.join(lacking)}"
+                )
         for ref in api(self.remote).VM.get_VIFs(replica):
             vif = api(self.remote).VIF.get_record(ref)
             desired = missing_vifs.get(vif["device"])
@@ -452,6 +460,17 @@ class SiteReplicator:
                 api(self.remote).VIF.destroy(ref)
         for fields in missing_vifs.values():
             api(self.remote).VIF.create(fields)
+
+    def _omit(self, text: str) -> None:
+        self.omission = "; ".join(filter(None, (self.omission, text)))
+
+    def _missing_groups(self, names: list[str]) -> list[str]:
+        try:
+            return api(self.remote).security_group.get_missing(names)
+        except ApiError as error:
+            if error.code != "MESSAGE_METHOD_UNKNOWN":  # That pool runs 0.3.0.
+                raise
+            return names
 
     def _copy_vtpm(self) -> None:
         """Copy the VM's TPM state to the remote VM, or set `omission` if that is unsupported.
@@ -463,7 +482,7 @@ class SiteReplicator:
             for old in api(self.remote).VM.get_VTPMs(self._replica):
                 api(self.remote).VTPM.destroy(old)
         elif not restore_tpm(self.remote, self._replica, self._snapshot.vtpm):
-            self.omission = (
+            self._omit(
                 f"replicated without its TPM, which no host of pool {self.remote_name} supports"
             )
 

@@ -51,6 +51,13 @@ MtuOption = Annotated[
         "exceed that of the network that carries it.",
     ),
 ]
+PrivateFlag = Annotated[
+    bool,
+    typer.Option(
+        "--private",
+        help="Connect the VMs on all hosts through an encrypted tunnel, with no change to any switch.",
+    ),
+]
 LacpFlag = Annotated[
     bool,
     typer.Option(
@@ -74,6 +81,8 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     rows = []
     for ref, network in networks.items():
         connected, lacking = _partition_hosts(network["PIFs"], pifs, hosts)
+        if network.get("is_private"):
+            connected, lacking = _private_hosts(hosts)
         rows.append({"ref": ref, **network, "hosts": connected, "unconnected_hosts": lacking})
     if terminal.is_json:
         terminal.print_json(rows)
@@ -89,7 +98,7 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         listing.add_row(
             Text(row["name_label"] + (" (being deleted)" if row.get("is_being_deleted") else "")),
             Text(row["bridge"]),
-            ", ".join(map(str, tags)),
+            "private" if row.get("is_private") else ", ".join(map(str, tags)),
             str(row["MTU"]),
             str(len(vifs.intersection(row["VIFs"]))),
             Text(", ".join(row["hosts"]) or "none"),
@@ -108,18 +117,23 @@ def create(
     on: OnOption = "",
     bond: BondOption = None,
     lacp: LacpFlag = False,
+    private: PrivateFlag = False,
     mtu: MtuOption = 1500,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a network.
 
-    Without --vlan or --bond, the network is internal: it connects only the VMs on the same host.
+    Without --vlan, --bond or --private, it is internal, and connects only the VMs on one host.
     """
     terminal = Terminal(is_json=as_json)
-    if (on and vlan == NO_TAG) or (lacp and not bond) or (bond and vlan != NO_TAG):
+    if (
+        (on and vlan == NO_TAG)
+        or (lacp and not bond)
+        or bool(bond) + (vlan != NO_TAG) + private > 1
+    ):
         raise UsageError(
-            "--on requires --vlan, --lacp requires --bond, and --vlan cannot be combined "
-            "with --bond"
+            "--on requires --vlan, --lacp requires --bond, and --vlan, --bond and --private "
+            "exclude each other"
         )
     with pool_session(context) as client:
         record = {"name_label": name, "name_description": "", "MTU": mtu, "other_config": {}}
@@ -129,8 +143,13 @@ def create(
             mode = "lacp" if lacp else "active-backup"
             network = client.call("network.create_with_bond", record, bond, mode)
         else:
-            network = client.call("network.create", record)
+            network = client.call("network.create_private" if private else "network.create", record)
         lacking = wait_until_connected(client, network)
+        if private:
+            _, unable = _private_hosts(client.call("host.get_all_records"))
+            lacking = dict.fromkeys(
+                unable, "update it, install wireguard-tools, and restart its agent"
+            )
         uuid = client.call("network.get_uuid", network)
     terminal.print_json({"ref": network, "uuid": uuid, "unconnected_hosts": [*lacking]})
     terminal.print_text(f"Created network {name}.")
@@ -184,6 +203,14 @@ def destroy(
     terminal.print_json({"ref": ref, "destroyed": not awaited, "awaited_hosts": awaited})
     pending = f"The pool deletes {name} after the return of {', '.join(awaited)}."
     terminal.print_text(pending if awaited else f"Deleted network {name}.")
+
+
+def _private_hosts(hosts: Any) -> tuple[list[str], list[str]]:
+    """Return the sorted names of the hosts that have the private networks, and of the others."""
+    able = {ref for ref, host in hosts.items() if "private-networks" in host["capabilities"]}
+    return sorted(hosts[x]["name_label"] for x in able), sorted(
+        hosts[x]["name_label"] for x in {*hosts} - able
+    )
 
 
 def _partition_hosts(refs: list[str], pifs: Any, hosts: Any) -> tuple[list[str], list[str]]:

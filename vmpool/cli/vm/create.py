@@ -27,6 +27,7 @@ from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
 from vmpool.cli.vm.actions import explaining_failed_start
 from vmpool.cli.vm.login import wait_for_ssh
+from vmpool.client.api import api
 from vmpool.client.batch import Batch
 from vmpool.client.cloud_init import encode_cloud_init
 from vmpool.client.errors import NotFound, UsageError
@@ -131,6 +132,10 @@ WaitFlag = Annotated[
 TimeoutOption = Annotated[
     int, typer.Option(metavar="SECONDS", min=1, help="Maximum time for --wait.")
 ]
+SecurityGroupsOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="SECURITY_GROUP", help="Give all NICs this security group. Repeatable."),
+]
 
 
 def create(
@@ -145,6 +150,7 @@ def create(
     sr: SrOption = "",
     on: HostOption = "",
     network: NetworksOption = None,
+    security_group: SecurityGroupsOption = None,
     kernel: KernelOption = "",
     ramdisk: RamdiskOption = "",
     args: Annotated[str, typer.Option(metavar="TEXT", help="Kernel command line.")] = "",
@@ -178,11 +184,14 @@ def create(
     _check_network_config(settings.network_config, count=count)
     with pool_session(context) as client:
         new = _installation(client, terminal, options, record=record, settings=settings)
-        names = [f"{new.name}-{n}" for n in range(1, count + 1)] if count > 1 else [new.name]
-        _warn_of_duplicates(client, terminal, names)
+        _warn_of_duplicates(client, terminal, names := _names(new.name, count))
         vms = [_create(client, terminal, new, x, is_started=start or wait) for x in names]
         if wait:
             _print_logins(Batch(client, terminal, len(vms)), vms, timeout_s=timeout)
+
+
+def _names(name: str, count: int) -> list[str]:
+    return [f"{name}-{n}" for n in range(1, count + 1)] if count > 1 else [name]
 
 
 def _check_options(given: list[str], *, count: int) -> None:
@@ -254,10 +263,15 @@ def _installation(
     is_started = options["start"] or options["wait"]
     if options["wait"] and not networks:
         raise UsageError("--wait needs a network: choose one with --network")
+    groups = [
+        api(client).security_group.get_name_label(find(client, "security_group", x))
+        for x in options["security_group"] or ()
+    ]
+    nic: dict[str, object] = {"security_groups": ",".join(groups)} if groups else {}
     new = Installation(
         record=record | affinity,
         disks=[disk | {"type": "system"}] if disk else [],
-        vifs=[{"network": ref} for ref in networks],
+        vifs=[{"network": ref, **nic} for ref in networks],
         options={
             "SR": sr,
             "TPM": options["tpm"] or wants_tpm(record),
@@ -280,7 +294,7 @@ def _installation(
         new,
         template=template,
         disks=[disk | {"template_disk": "0"}] if disk else [],
-        vifs=_template_vifs(client, source, networks, is_chosen=bool(options["network"])),
+        vifs=_template_vifs(client, source, networks, nic, is_chosen=bool(options["network"])),
         options={**new.options, "full_copy": sr and not _srs_of(client, source) <= {sr}},
     )
 
@@ -297,13 +311,23 @@ def _find_template(client: PoolClient, terminal: Terminal, name: str, *, sr: str
 
 
 def _template_vifs(
-    client: PoolClient, template: dict[str, Any], networks: tuple[str, ...], *, is_chosen: bool
+    client: PoolClient,
+    template: dict[str, Any],
+    networks: tuple[str, ...],
+    nic: dict[str, object],
+    *,
+    is_chosen: bool,
 ) -> list[dict[str, object]]:
-    """Return the entries for the NICs. Chosen networks replace those of the template's NICs."""
-    if template["VIFs"] and not is_chosen:
-        return []
+    """Return the entries for the NICs. Chosen networks replace those of the template's NICs.
+
+    `nic` has the settings for all of them.
+    """
     devices = sorted((client.call("VIF.get_device", vif) for vif in template["VIFs"]), key=int)
-    return [{"device": x, "network": ref or NULL} for x, ref in zip_longest(devices, networks)]
+    if devices and not is_chosen:
+        return [{"device": x, **nic} for x in devices if nic]
+    return [
+        {"device": x, "network": ref or NULL, **nic} for x, ref in zip_longest(devices, networks)
+    ]
 
 
 def _srs_of(client: PoolClient, vm: dict[str, Any]) -> set[str]:

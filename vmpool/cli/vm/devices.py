@@ -1,17 +1,23 @@
 """Describes a VM's disks, CD drives, NICs and PCI devices for `vmpool vm show`."""
 
-from typing import Any
+from typing import Any, Final
 
 from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import NULL, PoolClient, read_sr_names
 
+_FILTER_STATES: Final = {
+    "applied": " (applied, {dropped} packets dropped)",
+    "pending": " (the host has not applied the latest rules, {dropped} packets dropped)",
+    "unknown": " (the host does not respond)",
+}
+
 
 def device_rows(client: PoolClient, vm: dict[str, Any]) -> list[tuple[str, str]]:
     """Return a (label, text) row per device type of a VM record, with one line per device.
 
-    The labels are "storage", "drives", "interfaces" and those of `pci_rows`. Types without a device
-    are omitted.
+    The labels are "storage", "drives", "interfaces", "security groups" and those of `pci_rows`.
+    Types without a device are omitted.
     """
     devices = [client.call("VBD.get_record", ref) for ref in vm["VBDs"]]
     devices.sort(key=lambda device: int(device["userdevice"]))
@@ -23,7 +29,12 @@ def device_rows(client: PoolClient, vm: dict[str, Any]) -> list[tuple[str, str]]
     disks = [_describe_disk(client, device) for device in devices if device["type"] == "Disk"]
     drives = [_describe_disk(client, device) for device in devices if device["type"] == "CD"]
     networks = [_describe_nic(client, interface, addresses) for interface in interfaces]
-    lines = (("storage", disks), ("drives", drives), ("interfaces", networks))
+    lines = (
+        ("storage", disks),
+        ("drives", drives),
+        ("interfaces", networks),
+        ("security groups", _describe_groups(client, interfaces)),
+    )
     return [(name, "\n".join(found)) for name, found in lines if found] + _pci_rows(client, vm)
 
 
@@ -66,3 +77,14 @@ def _describe_nic(client: PoolClient, interface: dict[str, Any], addresses: dict
     return ", ".join(
         filter(None, [interface["MAC"], place, *link, describe_limit(interface), *found])
     )
+
+
+def _describe_groups(client: PoolClient, interfaces: list[dict[str, Any]]) -> list[str]:
+    """Return a line for each NIC with security groups."""
+    filtered, lines = [x for x in interfaces if x.get("security_groups")], []
+    status = client.call("VM.get_filter_status", filtered[0]["VM"]) if filtered else {}
+    for interface in filtered:
+        found = status.get(interface["device"], {})
+        state = _FILTER_STATES.get(found.get("state", ""), "").format_map(found)
+        lines.append(f"NIC {interface['device']}: {', '.join(interface['security_groups'])}{state}")
+    return lines

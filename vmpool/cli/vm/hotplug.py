@@ -260,16 +260,22 @@ def disconnect_nic(
     _set_link(context, vm, nic, is_disconnected=True, as_json=as_json)
 
 
+def selected_nics(client: PoolClient, vm: str, nic: str) -> tuple[Record, list[Record]]:
+    """Return the records of a running or halted VM, and of its named NIC, or else of all."""
+    record = _changeable_vm(client, vm)
+    vifs = [_select_nic(client, record, nic)] if nic else _devices(client, record, "VIF")
+    if not vifs:
+        raise NotFound(f"{record['name_label']} has no NIC: add one with `vmpool vm add-nic`")
+    return record, vifs
+
+
 def _set_link(
     context: typer.Context, vm: str, nic: str, *, is_disconnected: bool, as_json: bool
 ) -> None:
     """Disconnect or connect the named NIC of a VM, or all its NICs if `nic` is ""."""
     terminal, state = Terminal(is_json=as_json), "disconnected" if is_disconnected else "connected"
     with pool_session(context) as client:
-        record = _changeable_vm(client, vm)
-        vifs = [_select_nic(client, record, nic)] if nic else _devices(client, record, "VIF")
-        if not vifs:
-            raise NotFound(f"{record['name_label']} has no NIC: add one with `vmpool vm add-nic`")
+        record, vifs = selected_nics(client, vm, nic)
         for vif in vifs:
             name = f"NIC {vif['device']} of {record['name_label']}"
             if vif["disconnected"] == is_disconnected:

@@ -1062,6 +1062,7 @@ set_shutdown_delay command async,combinable VOID self:REF/VM value:INT
 get_allowed_VIF_devices query async SET/STRING vm:REF/VM
 get_allowed_VBD_devices query async SET/STRING vm:REF/VM
 set_groups command async,combinable VOID self:REF/VM value:SET/REF/VM_group
+get_filter_status shell async MAP/STRING/MAP/STRING/STRING self:REF/VM
 set_snapshot_schedule command async,combinable VOID self:REF/VM value:REF/VMSS
 preview_replicate_to_pool query async MAP/STRING/INT self:REF/VM site:STRING every:INT=-2147483648 keep:SET/INT=()
 get_record query - RECORD/VM self:REF/VM
@@ -1687,8 +1688,10 @@ managed BOOL CONSTRUCTOR
 tags SET/STRING RW
 purpose SET/ENUM/network_purpose RUNTIME
 default_locking_mode ENUM/network_default_locking_mode RUNTIME
+default_security_groups SET/STRING CONSTRUCTOR
 VIFs SET/REF/VIF RUNTIME
 PIFs SET/REF/PIF RUNTIME
+is_private BOOL RUNTIME
 allowed_operations SET/ENUM/network_operations RUNTIME
 current_operations MAP/STRING/ENUM/network_operations RUNTIME
 blobs MAP/STRING/STRING RUNTIME
@@ -1696,6 +1699,7 @@ assigned_ips MAP/REF/VIF/STRING RUNTIME
 """, r"""
 create command async REF/network args:RECORD/network
 create_for_job command async REF/network args:RECORD/network purpose:ENUM/job_purpose job_id:STRING
+create_private command async REF/network args:RECORD/network
 get_counterpart query async REF/network old:MAP/STRING/STRING
 add_purpose command async,combinable VOID self:REF/network value:ENUM/network_purpose
 remove_purpose command async,combinable VOID self:REF/network value:ENUM/network_purpose
@@ -1704,6 +1708,7 @@ create_with_VLAN command async REF/network args:RECORD/network pif:REF/PIF VLAN:
 create_with_bond command async REF/network args:RECORD/network devices:SET/STRING mode:ENUM/bond_mode
 uninstall command async VOID self:REF/network VIFs:SET/REF/VIF=()
 set_default_locking_mode command async,combinable VOID network:REF/network value:ENUM/network_default_locking_mode
+set_default_security_groups command async,combinable VOID self:REF/network value:SET/STRING
 get_record query - RECORD/network self:REF/network
 get_by_uuid query - REF/network uuid:STRING
 get_by_name_label query - SET/REF/network label:STRING
@@ -1732,12 +1737,40 @@ add_tags command combinable VOID self:REF/network value:STRING
 remove_tags command combinable VOID self:REF/network value:STRING
 get_purpose query - SET/ENUM/network_purpose self:REF/network
 get_default_locking_mode query - ENUM/network_default_locking_mode self:REF/network
+get_default_security_groups query - SET/STRING self:REF/network
 get_VIFs query - SET/REF/VIF self:REF/network
 get_PIFs query - SET/REF/PIF self:REF/network
+get_is_private query - BOOL self:REF/network
 get_allowed_operations query - SET/ENUM/network_operations self:REF/network
 get_current_operations query - MAP/STRING/ENUM/network_operations self:REF/network
 get_blobs query - MAP/STRING/STRING self:REF/network
 get_assigned_ips query - MAP/REF/VIF/STRING self:REF/network
+"""),
+    'security_group': (True, r"""
+uuid STRING RUNTIME
+name_label STRING CONSTRUCTOR
+name_description STRING RW
+rules SET/STRING CONSTRUCTOR
+""", r"""
+create command async REF/security_group args:RECORD/security_group
+destroy command async VOID self:REF/security_group
+set_rules command async,combinable VOID self:REF/security_group value:SET/STRING
+add_rules command async,combinable VOID self:REF/security_group value:STRING
+remove_rules command async,combinable VOID self:REF/security_group value:STRING
+get_missing query async SET/STRING names:SET/STRING
+get_VIFs query async SET/REF/VIF self:REF/security_group
+get_record query - RECORD/security_group self:REF/security_group
+get_by_uuid query - REF/security_group uuid:STRING
+get_by_name_label query - SET/REF/security_group label:STRING
+get_all query - SET/REF/security_group
+get_all_records query - MAP/REF/security_group/RECORD/security_group
+get_all_records_where query - MAP/REF/security_group/RECORD/security_group expr:STRING
+get_all_where query - SET/REF/security_group expr:STRING
+get_uuid query - STRING self:REF/security_group
+get_name_label query - STRING self:REF/security_group
+get_name_description query - STRING self:REF/security_group
+set_name_description command combinable VOID self:REF/security_group value:STRING
+get_rules query - SET/STRING self:REF/security_group
 """),
     'Bond': (True, r"""
 uuid STRING RUNTIME
@@ -1812,6 +1845,7 @@ locking_mode ENUM/vif_locking_mode CONSTRUCTOR
 ipv4_allowed SET/STRING CONSTRUCTOR
 ipv6_allowed SET/STRING CONSTRUCTOR
 trunks SET/INT CONSTRUCTOR
+security_groups SET/STRING CONSTRUCTOR
 disconnected BOOL CONSTRUCTOR
 frame_filter_exempt BOOL RW
 frame_filter_allowed SET/STRING RW
@@ -1851,6 +1885,7 @@ set_trunks operation async,combinable VOID self:REF/VIF value:SET/INT
 add_trunks operation async,combinable VOID self:REF/VIF value:INT
 remove_trunks operation async,combinable VOID self:REF/VIF value:INT
 uninstall operation async,combinable VOID self:REF/VIF
+set_security_groups operation async,combinable VOID self:REF/VIF value:SET/STRING
 get_record query - RECORD/VIF self:REF/VIF
 get_by_uuid query - REF/VIF uuid:STRING
 get_all query - SET/REF/VIF
@@ -1880,6 +1915,7 @@ get_locking_mode query - ENUM/vif_locking_mode self:REF/VIF
 get_ipv4_allowed query - SET/STRING self:REF/VIF
 get_ipv6_allowed query - SET/STRING self:REF/VIF
 get_trunks query - SET/INT self:REF/VIF
+get_security_groups query - SET/STRING self:REF/VIF
 get_disconnected query - BOOL self:REF/VIF
 get_frame_filter_exempt query - BOOL self:REF/VIF
 set_frame_filter_exempt command combinable VOID self:REF/VIF value:BOOL

@@ -37,9 +37,11 @@ from pool_master.core.rules.copying.inheritance import current_vm, inherited_vif
 from pool_master.core.rules.device_limits import LIMIT_ROLE
 from pool_master.core.rules.hardware.pci import requests_devices
 from pool_master.core.rules.hardware.sizes import resized
+from pool_master.core.rules.networks.security_groups import FIELD, default_groups
 from pool_master.core.rules.networks.vifs import (
     VIF_LOCK_ROLE,
     has_locked_vif,
+    is_locked,
     nic_settings_events,
     vifs_of,
 )
@@ -49,6 +51,7 @@ from pool_master.core.state.network import Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.refs import VifRef, VmRef
@@ -80,7 +83,7 @@ def decide_authorized(
     events = draft.events
     for event in events:  # These changes follow only when the guest has released the device.
         if isinstance(event, DeviceOperationAccepted) and event.replacement:
-            draft.add(*nic_settings_events(VifRef(event.device), event.replacement))
+            draft.add(*nic_settings_events(draft.pool, VifRef(event.device), event.replacement))
         elif isinstance(event, DeviceOperationAccepted) and event.is_removal:
             draft.add(expected_removal(event))
     assert_no_work_for_outdated_hosts(pool, draft.pool)
@@ -139,9 +142,15 @@ def _violations(
     for setting in forbidden_changes(role, config, old and old.config):
         if approved is not None and not setting.differs(config, approved):
             continue
+        if setting.name == FIELD and _has_default_groups(after, config):
+            continue
         is_inherited = any(x and not setting.differs(config, x.config) for x in origins)
         if not (is_inherited and setting.name in RESTRICTIONS):
             yield setting
+
+
+def _has_default_groups(pool: Pool, vif: VifConfig) -> bool:
+    return bool(vif.security_groups) and vif.security_groups == default_groups(pool, vif.network)
 
 
 def _vif_with_same_device(vifs: list[Vif], other: Vif) -> Vif | None:
@@ -151,14 +160,25 @@ def _vif_with_same_device(vifs: list[Vif], other: Vif) -> Vif | None:
 def _assert_vif_locks_intact(before: Pool, after: Pool, ref: VmRef, method: str) -> None:
     """Refuse to add, remove or move a VIF, or change its MAC, if the VM has a locked VIF.
 
-    A lock on one VIF has no effect if the VM can use another VIF instead.
+    A lock on one VIF has no effect if the VM can use another VIF instead. The same holds for security
+    groups. A VM whose VIFs all have only their networks' default groups may get another such VIF.
     """
     if ref not in after.vms or not has_locked_vif(before, ref):
         return
-    if _connections(before, ref) != _connections(after, ref):
+    old, new, vifs = (
+        _connections(before, ref),
+        _connections(after, ref),
+        [x.config for x in vifs_of(after, ref)],
+    )
+    has_lock = any(
+        is_locked(with_changes(x.config, security_groups=())) for x in vifs_of(before, ref)
+    )
+    is_default = not has_lock and all(_has_default_groups(after, x) for x in vifs)
+    if old != new and not (is_default and {*old} < {*new}):
+        restriction = "a locked VIF" if has_lock else "security groups"
         raise PermissionDenied(
             method,
-            f"{before.vms[ref].config.name_label} has a locked VIF, so adding, removing or moving"
+            f"{before.vms[ref].config.name_label} has {restriction}, so adding, removing or moving"
             f" its VIFs requires the role {VIF_LOCK_ROLE}: ask an administrator",
         )
 

@@ -57,7 +57,8 @@ _SCOPED_METHODS: Final = {
         get_boot_record maximise_memory assert_operation_valid get_possible_hosts get_possible_SRs assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
         get_own_disks get_allowed_VIF_devices get_allowed_VBD_devices set_is_a_template set_actions_after_crash
-        get_console_log set_VCPUs_max set_VCPUs_at_startup set_VCPUs_number_live add_to_VCPUs_params_live
+        get_console_log get_filter_status
+        set_VCPUs_max set_VCPUs_at_startup set_VCPUs_number_live add_to_VCPUs_params_live
         resize cancel_pending_changes accept_disk_loss accept_older_tpm add_disk
         set_memory set_memory_limits set_memory_static_max set_memory_static_min set_memory_static_range
         set_memory_dynamic_range set_memory_dynamic_max set_memory_dynamic_min set_memory_dynamic_max_live

@@ -57,6 +57,7 @@ CLASS_CREATED_BY: Final[Mapping[type[Any], str]] = {
     sev.VbdCreated: "VBD",
     SubjectCreated: "subject",
     VmGroupCreated: "VM_group",
+    nev.SecurityGroupCreated: "security_group",
     VmssCreated: "VMSS",
     VmBackupsReported: "VM_backup",
 }

@@ -47,7 +47,8 @@ RESTRICTIONS: Final = frozenset(
     {
         *("affinity", f"other_config:{PREFERRED_HOSTS.key}", f"other_config:{ALLOWED_HOSTS.key}"),
         f"other_config:{VM_BALANCE.key}",
-        *("locking_mode", "ipv4_allowed", "ipv6_allowed", "HVM_shadow_multiplier"),
+        *("locking_mode", "ipv4_allowed", "ipv6_allowed", "security_groups"),
+        "HVM_shadow_multiplier",
     }
 )
 
@@ -137,8 +138,8 @@ def reset_settings[Record: Struct](
 ) -> tuple[Record, list[Adjustment]]:
     """Reset settings to their values in `old`, or to their defaults, and describe the changes.
 
-    A new VIF that loses the locking mode `disabled` is disconnected instead, so that the copy of an
-    isolated VM stays isolated.
+    A new VIF that loses the locking mode `disabled` or its security groups is disconnected instead,
+    so that the copy of an isolated VM stays isolated.
     """
     adjustments = []
     for setting in settings:
@@ -147,9 +148,12 @@ def reset_settings[Record: Struct](
             others = {k: v for k, v in getattr(record, setting.field).items() if k != setting.key}
             stored = others if value is None else {**others, setting.key: value}
         reason = f"setting it requires the role {setting.role}"
+        if old is None and setting.name == "security_groups":
+            reason += ", so the NIC is disconnected"
         shown = None if value == setting.default else value
         adjustments.append(Adjustment(setting.name, reason, setting.value_in(record), shown))
-        if old is None and setting.value_in(record) is VifLockingMode.DISABLED:
+        is_isolating = setting.value_in(record) is VifLockingMode.DISABLED
+        if old is None and (is_isolating or setting.name == "security_groups"):
             record = structs.replace(record, disconnected=True)
         record = structs.replace(record, **{setting.field: stored})
     return record, adjustments

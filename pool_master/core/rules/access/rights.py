@@ -33,6 +33,7 @@ PUBLIC: Final = frozenset(
     {
         *("pool", "host", "host_metrics", "host_cpu", "Certificate", "PUSB", "USB_group"),
         *("network", "PIF", "PIF_metrics", "Bond", "VLAN", "SR", "SM", "PBD", "PCI", "PCI_group"),
+        "security_group",
     }
 )
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")

@@ -96,6 +96,7 @@ from shared.xenapi.errors import (
     VmHasVusbs,
     VmHostIncompatibleVirtualHardwarePlatformVersion,
     VmIncompatibleWithThisHost,
+    VmRequiresNetwork,
     VmRequiresPciGroup,
     VmRequiresSr,
     VmRequiresVusb,
@@ -374,7 +375,12 @@ def agile_error(pool: Pool, vm: Vm, hosts: Iterable[HostRef] | None = None) -> X
         if lacking := _storage_error(pool, needs, host):
             return HaConstraintViolationSrNotShared(lacking.parameters[1])
         if lacking := _network_error(pool, needs, host):
-            return HaConstraintViolationNetworkNotShared(lacking.parameters[1])
+            is_absent = isinstance(lacking, VmRequiresNetwork)
+            return (
+                HaConstraintViolationNetworkNotShared(lacking.parameters[1])
+                if is_absent
+                else lacking
+            )
     return None
 
 

@@ -8,6 +8,7 @@ from pool_master.core.rules.device_limits import protected_limit
 from pool_master.core.rules.hardware.virtual_hardware import nic_model
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.pifs import bridge_mtus
+from pool_master.core.rules.networks.security_groups import move_events
 from pool_master.core.rules.scheduling.reservations import reserved_host
 from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif, VifConfig
@@ -16,9 +17,10 @@ from pool_master.core.state.task import NicSettings
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import MTU_RANGE
+from shared.protocol.guest_networks import PRIVATE_NETWORKS, SECURITY_GROUPS
 from shared.protocol.messages import NicConfig
 from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
-from shared.xenapi.errors import VmRequiresNetwork
+from shared.xenapi.errors import VmIncompatibleWithThisHost, VmRequiresNetwork, XenApiError
 from shared.xenapi.refs import (
     NULL_HOST,
     HostRef,
@@ -37,6 +39,14 @@ DEVICES: Final = tuple(str(number) for number in range(16))
 # The least role that may add, remove or move the VIFs of a VM that has a locked VIF.
 VIF_LOCK_ROLE: Final = Role.POOL_OPERATOR
 _ATTACHED_PIFS: Final = Index[Pif]("pifs", lambda x: x.currently_attached and (x.host, x.network))
+NO_PRIVATE_NETWORKS: Final = (
+    "that needs this version of vmpool, wireguard-tools, and a kernel with WireGuard and VXLAN"
+)
+_NO_SECURITY_GROUPS: Final = (
+    "the host cannot enforce security groups, which need this version of vmpool, and a kernel that"
+    " tracks connections on bridges"
+)
+_PRIVATE_NETWORKS: Final = Index[Network]("networks", lambda network: bool(network.tunnel_id))
 _VIFS_BY_MAC: Final = Index[Vif]("vifs", lambda x: x.config.MAC.lower())
 
 
@@ -60,12 +70,13 @@ def vifs_with_mac(pool: Pool, mac: str) -> list[Vif]:
 
 
 def is_locked(vif: VifConfig) -> bool:
-    """Return whether the VIF's own locking mode restricts its traffic."""
-    return vif.locking_mode in {VifLockingMode.LOCKED, VifLockingMode.DISABLED}
+    """Return whether the VIF's own locking mode or security groups restrict its traffic."""
+    has_lock = vif.locking_mode in {VifLockingMode.LOCKED, VifLockingMode.DISABLED}
+    return has_lock or bool(vif.security_groups)
 
 
 def has_locked_vif(pool: Pool, vm: VmRef) -> bool:
-    """Return whether any VIF of the VM is locked or disabled."""
+    """Return whether any VIF of the VM is locked or disabled, or has security groups."""
     return any(is_locked(vif.config) for vif in vifs_of(pool, vm))
 
 
@@ -107,7 +118,7 @@ def new_vif(identity: str, config: VifConfig, *, is_mac_generated: bool = False)
     )
 
 
-def network_error(pool: Pool, vm: Vm, host: HostRef) -> VmRequiresNetwork | None:
+def network_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
     """Return an error naming a network of the VM that the host lacks; None if it has all."""
     lacking = (vif_network_error(pool, vm, vif, host) for vif in vifs_of(pool, vm.ref))
     return next((error for error in lacking if error is not None), None)
@@ -115,14 +126,17 @@ def network_error(pool: Pool, vm: Vm, host: HostRef) -> VmRequiresNetwork | None
 
 def vif_network_error(
     pool: Pool, vm: Vm, vif: Vif, host: HostRef, *, is_alone: bool = False
-) -> VmRequiresNetwork | None:
-    """Return an error if the host cannot provide this VIF's network, or else None.
+) -> XenApiError | None:
+    """Return an error if the host cannot provide this VIF's network or filter, or else None.
 
     The host needs an attached PIF, unless the network has `assume_network_is_shared` or is
     internal. An internal network needs a host that can create it, and no other host may use it or
     be reserved for the restart of another of its VMs. With `is_alone`, such use is ignored.
     """
     network = pool.networks[vif.config.network]
+    error = capability_error(pool, vif.config, host)
+    if error or network.tunnel_id:
+        return error
     if _is_assumed_shared(network) or _ATTACHED_PIFS.total(pool, (host, network.ref)):
         return None
     can_create = INTERNAL_NETWORKS in pool.hosts[host].capabilities and is_internal(pool, network)
@@ -131,9 +145,35 @@ def vif_network_error(
     return VmRequiresNetwork(vm.ref, network.ref)
 
 
+def capability_error(pool: Pool, vif: VifConfig, host: HostRef) -> XenApiError | None:
+    """Return an error if a host cannot enforce a VIF's groups, or build its private network."""
+    if vif.security_groups and SECURITY_GROUPS not in pool.hosts[host].capabilities:
+        return VmIncompatibleWithThisHost(vif.VM, host, _NO_SECURITY_GROUPS)
+    if (
+        pool.networks[vif.network].tunnel_id
+        and PRIVATE_NETWORKS not in pool.hosts[host].capabilities
+    ):
+        reason = f"the host cannot have a private network: {NO_PRIVATE_NETWORKS}"
+        return VmIncompatibleWithThisHost(vif.VM, host, reason)
+    return None
+
+
+def needs_policy(pool: Pool, vm: VmRef) -> bool:
+    """Return whether a host must fetch its network policy before it gives the VM a NIC."""
+    configs = (vif.config for vif in vifs_of(pool, vm))
+    return any(x.security_groups or pool.networks[x.network].tunnel_id for x in configs)
+
+
+def private_networks(pool: Pool) -> list[Network]:
+    """Return the networks that span all hosts through a tunnel."""
+    return _PRIVATE_NETWORKS.find(pool)
+
+
 def hosts_with_network(pool: Pool, ref: NetworkRef) -> list[HostRef]:
     """Return the hosts that `vif_network_error` accepts for the network with `is_alone`."""
     network = pool.networks[ref]
+    if network.tunnel_id:
+        return [x.ref for x in pool.hosts.values() if PRIVATE_NETWORKS in x.capabilities]
     if _is_assumed_shared(network):
         return list(pool.hosts)
     if is_internal(pool, network):
@@ -143,12 +183,14 @@ def hosts_with_network(pool: Pool, ref: NetworkRef) -> list[HostRef]:
 
 
 def is_internal(pool: Pool, network: Network) -> bool:
-    """Return whether the network is internal: managed, without PIFs, and not assumed to be shared.
+    """Return whether the network is internal: managed, without PIFs, and not shared in any way.
 
     The host that runs its VMs creates the bridge on demand.
     """
     has_pifs = bool(pool.linked_refs("network.PIFs", network.ref))
-    return network.config.managed and not has_pifs and not _is_assumed_shared(network)
+    return network.config.managed and not (
+        has_pifs or network.tunnel_id or _is_assumed_shared(network)
+    )
 
 
 def _is_assumed_shared(network: Network) -> bool:
@@ -199,14 +241,20 @@ def nic_on(pool: Pool, vif: Vif, host: HostRef) -> NicConfig:
     network = pool.networks[vif.config.network].config
     is_cut, addresses, vlans = traffic_filter(network, vif.config)
     mtu = min([network.MTU or MTU_DEFAULT, *bridge_mtus(pool, vif.config.network).values()])
+    model, is_private = (
+        nic_model(pool.vms[vif.config.VM].config),
+        bool(pool.networks[vif.config.network].tunnel_id),
+    )
+    if is_private and model != "virtio":  # Its guest does not learn the MTU.
+        mtu = max(mtu, MTU_DEFAULT)
     return NicConfig(
         device=vif.config.device,
         mac=vif.config.MAC.lower(),
         bridge=network.bridge,
         mtu=MTU_RANGE.clamp(mtu) or MTU_DEFAULT,
         network="" if pif is None else pif.libvirt_network,
-        is_internal=is_internal(pool, pool.networks[vif.config.network]),
-        model=nic_model(pool.vms[vif.config.VM].config),
+        is_internal=is_private or is_internal(pool, pool.networks[vif.config.network]),
+        model=model,
         is_cut=is_cut,
         addresses=addresses,
         vlans=vlans,
@@ -254,10 +302,10 @@ def nics_of(pool: Pool, vm: VmRef) -> tuple[str, ...]:
     return tuple(sorted(f"{x.config.MAC.lower()} {x.config.network}" for x in vifs_of(pool, vm)))
 
 
-def nic_settings_events(vif: VifRef, settings: NicSettings) -> list[ev.Event]:
+def nic_settings_events(pool: Pool, vif: VifRef, settings: NicSettings) -> list[ev.Event]:
     """Return the events that give a VIF a new MAC address and a network."""
     fields = {"MAC": settings.MAC, "MAC_autogenerated": settings.is_mac_generated}
     return [
-        nev.VifMoved(vif=vif, network=settings.network),
+        *move_events(pool, pool.vifs[vif], settings.network),
         *(ev.FieldSet(object_class="VIF", ref=vif, field=k, value=x) for k, x in fields.items()),
     ]

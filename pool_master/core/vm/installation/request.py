@@ -91,6 +91,7 @@ class InstallVm:
 
     - `network`, `MAC`, `disconnected`: as in VIF.create. If the record has a `uuid`, a `MAC` that
       another VM has is refused.
+    - `security_groups`: the names for VIF.set_security_groups, separated by commas.
     - `device`: by default, the next free number. The number of a template's NIC changes that NIC,
       or removes it if `network` is NULL.
     - `network:KEY`: instead of `network`, the description of a foreign network for VM.import_VIF.
@@ -183,6 +184,7 @@ class VifEntry:
     device: str = ""
     MAC: str = ""
     disconnected: bool | None = None
+    security_groups: str | None = None
     counterpart: StringMap = field(default_factory=dict)
 
 

@@ -59,7 +59,7 @@ from shared.xenapi.errors import (
     VdiMissing,
 )
 from shared.xenapi.installation import IF_SUPPORTED, IMPORT_FILE, UPLOAD
-from shared.xenapi.refs import NULL, NULL_VM, VdiRef, is_null
+from shared.xenapi.refs import NULL, NULL_VM, VdiRef, VmRef, is_null
 from shared.xenapi.virtual_hardware import EFI_VARIABLES
 from shared.xenapi.vm_keys import CLOUD_INIT, OVF_ENVIRONMENT
 
@@ -320,6 +320,14 @@ def _change_vif(vif: Vif, entry: VifEntry, field: str, calls: Calls) -> None:
         calls.call(field, "VIF.move", vif.ref, entry.network)
     if entry.disconnected not in {None, vif.config.disconnected}:
         calls.call(field, "VIF.set_disconnected", vif.ref, entry.disconnected)
+    _assign_groups(vif.config.VM, vif.config.device, entry, field, calls)
+
+
+def _assign_groups(vm: VmRef, device: str, entry: VifEntry, field: str, calls: Calls) -> None:
+    names = sorted(filter(None, (entry.security_groups or "").split(",")))
+    for vif in vifs_of(calls.pool, vm) if entry.security_groups is not None else ():
+        if vif.config.device == device and tuple(names) != vif.config.security_groups:
+            calls.call(field, "VIF.set_security_groups", vif.ref, names)
 
 
 def _add_vif(plan: Plan, entry: VifEntry, field: str, calls: Calls) -> None:
@@ -334,9 +342,15 @@ def _add_vif(plan: Plan, entry: VifEntry, field: str, calls: Calls) -> None:
         with suppress(PermissionDenied):  # A scoped role cannot create a missing network.
             values = (device, entry.counterpart, is_disconnected, entry.MAC)
             calls.call(field, "VM.import_VIF", plan.vm, *values)
-        return
-    record = {"VM": plan.vm, "network": entry.network or NULL, "device": device, "MAC": entry.MAC}
-    calls.call(field, "VIF.create", record | {"disconnected": is_disconnected})
+    else:
+        record = {
+            "VM": plan.vm,
+            "network": entry.network or NULL,
+            "device": device,
+            "MAC": entry.MAC,
+        }
+        calls.call(field, "VIF.create", record | {"disconnected": is_disconnected})
+    _assign_groups(plan.vm, device, entry, field, calls)
 
 
 def _add_tpm(plan: Plan, calls: Calls) -> None:

@@ -681,6 +681,7 @@ export interface Methods {
   "VM.get_allowed_VIF_devices": [[vm: Ref], string[], true];
   "VM.get_allowed_VBD_devices": [[vm: Ref], string[], true];
   "VM.set_groups": [[self: Ref, value: ReadonlyArray<Ref>], void, true];
+  "VM.get_filter_status": [[self: Ref], Record<string, Record<string, string>>, true];
   "VM.set_snapshot_schedule": [[self: Ref, value: Ref], void, true];
   "VM.preview_replicate_to_pool": [[self: Ref, site: string, every?: number, keep?:
     ReadonlyArray<number>], Record<string, number>, true];
@@ -1149,6 +1150,7 @@ export interface Methods {
   "network.create": [[args: Partial<Records["network"]>], Ref, true];
   "network.create_for_job": [[args: Partial<Records["network"]>, purpose: Enums["job_purpose"],
     job_id: string], Ref, true];
+  "network.create_private": [[args: Partial<Records["network"]>], Ref, true];
   "network.get_counterpart": [[old: Record<string, string>], Ref, true];
   "network.add_purpose": [[self: Ref, value: Enums["network_purpose"]], void, true];
   "network.remove_purpose": [[self: Ref, value: Enums["network_purpose"]], void, true];
@@ -1160,6 +1162,7 @@ export interface Methods {
   "network.uninstall": [[self: Ref, VIFs?: ReadonlyArray<Ref>], void, true];
   "network.set_default_locking_mode": [[network: Ref, value: Enums["network_default_locking_mode"]],
     void, true];
+  "network.set_default_security_groups": [[self: Ref, value: ReadonlyArray<string>], void, true];
   "network.get_record": [[self: Ref], Records["network"], false];
   "network.get_by_uuid": [[uuid: string], Ref, false];
   "network.get_by_name_label": [[label: string], Ref[], false];
@@ -1188,13 +1191,35 @@ export interface Methods {
   "network.remove_tags": [[self: Ref, value: string], void, false];
   "network.get_purpose": [[self: Ref], Enums["network_purpose"][], false];
   "network.get_default_locking_mode": [[self: Ref], Enums["network_default_locking_mode"], false];
+  "network.get_default_security_groups": [[self: Ref], string[], false];
   "network.get_VIFs": [[self: Ref], Ref[], false];
   "network.get_PIFs": [[self: Ref], Ref[], false];
+  "network.get_is_private": [[self: Ref], boolean, false];
   "network.get_allowed_operations": [[self: Ref], Enums["network_operations"][], false];
   "network.get_current_operations": [[self: Ref], Record<string, Enums["network_operations"]>,
     false];
   "network.get_blobs": [[self: Ref], Record<string, string>, false];
   "network.get_assigned_ips": [[self: Ref], Record<string, string>, false];
+  "security_group.create": [[args: Partial<Records["security_group"]>], Ref, true];
+  "security_group.destroy": [[self: Ref], void, true];
+  "security_group.set_rules": [[self: Ref, value: ReadonlyArray<string>], void, true];
+  "security_group.add_rules": [[self: Ref, value: string], void, true];
+  "security_group.remove_rules": [[self: Ref, value: string], void, true];
+  "security_group.get_missing": [[names: ReadonlyArray<string>], string[], true];
+  "security_group.get_VIFs": [[self: Ref], Ref[], true];
+  "security_group.get_record": [[self: Ref], Records["security_group"], false];
+  "security_group.get_by_uuid": [[uuid: string], Ref, false];
+  "security_group.get_by_name_label": [[label: string], Ref[], false];
+  "security_group.get_all": [[], Ref[], false];
+  "security_group.get_all_records": [[], Record<string, Records["security_group"]>, false];
+  "security_group.get_all_records_where": [[expr: string], Record<string,
+    Records["security_group"]>, false];
+  "security_group.get_all_where": [[expr: string], Ref[], false];
+  "security_group.get_uuid": [[self: Ref], string, false];
+  "security_group.get_name_label": [[self: Ref], string, false];
+  "security_group.get_name_description": [[self: Ref], string, false];
+  "security_group.set_name_description": [[self: Ref, value: string], void, false];
+  "security_group.get_rules": [[self: Ref], string[], false];
   "Bond.create": [[network: Ref, members: ReadonlyArray<Ref>, MAC?: string, mode?:
     Enums["bond_mode"], properties?: Record<string, string>], Ref, true];
   "Bond.destroy": [[self: Ref], void, true];
@@ -1256,6 +1281,7 @@ export interface Methods {
   "VIF.add_trunks": [[self: Ref, value: number], void, true];
   "VIF.remove_trunks": [[self: Ref, value: number], void, true];
   "VIF.uninstall": [[self: Ref], void, true];
+  "VIF.set_security_groups": [[self: Ref, value: ReadonlyArray<string>], void, true];
   "VIF.get_record": [[self: Ref], Records["VIF"], false];
   "VIF.get_by_uuid": [[uuid: string], Ref, false];
   "VIF.get_all": [[], Ref[], false];
@@ -1285,6 +1311,7 @@ export interface Methods {
   "VIF.get_ipv4_allowed": [[self: Ref], string[], false];
   "VIF.get_ipv6_allowed": [[self: Ref], string[], false];
   "VIF.get_trunks": [[self: Ref], number[], false];
+  "VIF.get_security_groups": [[self: Ref], string[], false];
   "VIF.get_disconnected": [[self: Ref], boolean, false];
   "VIF.get_frame_filter_exempt": [[self: Ref], boolean, false];
   "VIF.set_frame_filter_exempt": [[self: Ref, value: boolean], void, false];

@@ -617,12 +617,20 @@ export interface Records {
     "tags": string[];
     "purpose": Enums["network_purpose"][];
     "default_locking_mode": Enums["network_default_locking_mode"];
+    "default_security_groups": string[];
     "VIFs": Ref[];
     "PIFs": Ref[];
+    "is_private": boolean;
     "allowed_operations": Enums["network_operations"][];
     "current_operations": Record<string, Enums["network_operations"]>;
     "blobs": Record<string, string>;
     "assigned_ips": Record<string, string>;
+  };
+  security_group: {
+    "uuid": string;
+    "name_label": string;
+    "name_description": string;
+    "rules": string[];
   };
   Bond: {
     "uuid": string;
@@ -659,6 +667,7 @@ export interface Records {
     "ipv4_allowed": string[];
     "ipv6_allowed": string[];
     "trunks": number[];
+    "security_groups": string[];
     "disconnected": boolean;
     "frame_filter_exempt": boolean;
     "frame_filter_allowed": string[];

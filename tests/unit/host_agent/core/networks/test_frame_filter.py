@@ -16,12 +16,8 @@ from host_agent.core.networks.filter_state import (
 from host_agent.core.networks.frame_rules import Ruleset, render_rules
 from host_agent.core.networks.links import Link, Links, guest_only_bridges, parse_links, tap_group
 from host_agent.core.networks.segments import Protected, Segment, find_allowance, find_segments
-from shared.protocol.requests.frame_filter import (
-    Attachment,
-    FilterPolicy,
-    GuestNic,
-    SyncFrameFilter,
-)
+from shared.protocol.guest_networks import GuestNic
+from shared.protocol.requests.frame_filter import Attachment, FilterPolicy, SyncFrameFilter
 from vmpool.machine.doctor.frame_filter import assess_advertisements
 
 NAS = ip_address("10.5.0.9")

@@ -60,6 +60,7 @@ CHECKED_ADDERS = (
     *("add_to_NVRAM", "remove_from_NVRAM", "add_purpose", "remove_purpose"),
     *("add_ipv4_allowed", "remove_ipv4_allowed", "add_ipv6_allowed", "remove_ipv6_allowed"),
     *("add_trunks", "remove_trunks", "add_to_schedule", "remove_from_schedule"),
+    *("add_rules", "remove_rules"),
 )
 
 

@@ -239,6 +239,24 @@ def test_a_disabled_vif_passes_no_traffic_in_the_other_pool(role: Role) -> None:
     assert is_blocked
 
 
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_nic_does_not_lose_its_security_group_in_the_other_pool(*, is_running: bool) -> None:
+    lan = NetworkRef("OpaqueRef:lan")
+    created = NetworkCreated(network=lan, uuid="lan", config=NetworkConfig(bridge="xapi0"))
+    pools = TwoPools(here=resting(), there=receiving(created)).send()
+    assert pools.operation is not None
+    request = build_request(pools.here.pool, pools.operation)
+    assert request.sent is not None
+    vif = replace(a_vif("0", "02:00:00:00:00:01"), network=lan, security_groups=("web",))
+    sent = replace(request.sent, vifs=(vif,), is_halted=not is_running)
+    error = pools.answer(replace(request, sent=sent)).error
+    assert ("security group web" in str(error)) == is_running
+    arrived = [
+        (x.config.security_groups, x.config.disconnected) for x in pools.there.pool.vifs.values()
+    ]
+    assert arrived == ([] if is_running else [(("web",), True)])
+
+
 def test_the_destination_host_gets_the_source_pools_ca_before_the_transfer() -> None:
     """This also applies without disks.
 

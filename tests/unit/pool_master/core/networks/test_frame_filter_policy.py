@@ -12,7 +12,8 @@ from pool_master.core.networks.frame_filter import (
 )
 from pool_master.core.rules.networks.vifs import INTERNAL_NETWORKS
 from pool_master.core.state.storage import Pbd, Sr
-from shared.protocol.requests.frame_filter import FRAME_FILTER, Attachment, FilterReport, GuestNic
+from shared.protocol.guest_networks import GuestNic
+from shared.protocol.requests.frame_filter import FRAME_FILTER, Attachment, FilterReport
 from shared.xenapi.refs import HostRef, PbdRef, SrRef
 from tests.support.facts import HOST
 from tests.unit.pool_master.core.devices.vifs import MAC, plugged

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-RO2VWJI5.js";import"./chunk-6YVRPUR3.js";import"./chunk-CF4MU2JO.js";import"./chunk-NKRPNYZR.js";import"./chunk-LJVRHZNF.js";import"./chunk-G2BW2NFJ.js";import"./chunk-56ZROUM3.js";import"./chunk-T7ENDECU.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-F6CLQ5Q4.js";import"./chunk-HZNUITMZ.js";import"./chunk-3OCENHK7.js";import"./chunk-76GMZCXK.js";import"./chunk-4UMYC2OF.js";import"./chunk-HGGETEO3.js";import"./chunk-T7ENDECU.js";export{o as HostTable};

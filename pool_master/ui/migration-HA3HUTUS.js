@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-FOVIWQ4N.js";import"./chunk-7MUTHNTD.js";import"./chunk-2ESSPFOB.js";import"./chunk-LJVRHZNF.js";import"./chunk-G2BW2NFJ.js";import"./chunk-T7ENDECU.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

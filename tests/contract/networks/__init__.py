@@ -1,0 +1,1 @@
+"""Packet tests of security groups and private networks."""
