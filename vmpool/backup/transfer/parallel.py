@@ -5,6 +5,7 @@ if its host aborted it or went offline. If one disk fails, the other transfers s
 progress update, and the first error is then raised.
 """
 
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from threading import Lock, Thread
@@ -12,7 +13,7 @@ from typing import Final
 
 from shared.settings.definitions import PARALLEL_DISKS
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.backup.transfer.snapshots import HOST_OFFLINE
+from vmpool.backup.transfer.snapshots import BUSY, HOST_OFFLINE, POLL_INTERVAL_S
 from vmpool.client.errors import ApiError
 from vmpool.client.lookup import pool_setting
 from vmpool.client.pool_client import PoolClient
@@ -21,6 +22,8 @@ from vmpool.client.progress import Progress, TransferCallback, transfer_progress
 # A transfer stalled for too long, or its host went offline.
 RETRYABLE_ERRORS: Final = ("VDI_IO_ERROR", HOST_OFFLINE)
 ATTEMPTS_MAX: Final = 3
+# The disk of a broken transfer stays busy until its host has noticed the end.
+RELEASE_TIMEOUT_S: Final = 30.0
 # Limits the wait after Ctrl-C for a transfer whose host sends no data.
 STOP_TIMEOUT_S: Final = 20.0
 
@@ -96,12 +99,18 @@ class _Transfers:
 
     def _run_with_retries(self, number: int) -> None:
         _, transfer = self._jobs[number]
-        for retries_left in reversed(range(ATTEMPTS_MAX)):
+        retries_left, release_deadline = ATTEMPTS_MAX - 1, 0.0
+        while True:
             try:
                 transfer(partial(self._new_monitor, number))
                 break
             except ApiError as api_error:
-                if not retries_left or api_error.code not in RETRYABLE_ERRORS:
+                if api_error.code == BUSY and time.monotonic() < release_deadline:
+                    time.sleep(POLL_INTERVAL_S)
+                elif retries_left and api_error.code in RETRYABLE_ERRORS:
+                    retries_left -= 1
+                    release_deadline = time.monotonic() + RELEASE_TIMEOUT_S
+                else:
                     raise
         self._fractions[number] = 1.0
 

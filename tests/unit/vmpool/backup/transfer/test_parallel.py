@@ -8,6 +8,7 @@ import pytest
 
 from shared.settings.definitions import PARALLEL_DISKS
 from vmpool.backup.transfer.parallel import ATTEMPTS_MAX, DiskJob, MonitorFactory, transfer_disks
+from vmpool.backup.transfer.snapshots import BUSY
 from vmpool.client.errors import ApiError, Interrupted, OperationError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
@@ -83,7 +84,7 @@ def test_a_failed_disk_stops_the_others_and_its_error_is_raised(
 
 @pytest.mark.parametrize(
     ("code", "tries"),
-    [("VDI_IO_ERROR", ATTEMPTS_MAX), ("HOST_OFFLINE", ATTEMPTS_MAX), ("SR_FULL", 1)],
+    [("VDI_IO_ERROR", ATTEMPTS_MAX), ("HOST_OFFLINE", ATTEMPTS_MAX), ("SR_FULL", 1), (BUSY, 1)],
 )
 def test_only_aborted_transfers_are_retried_up_to_a_limit(code: str, tries: int) -> None:
     tried = list[MonitorFactory]()
@@ -95,6 +96,20 @@ def test_only_aborted_transfers_are_retried_up_to_a_limit(code: str, tries: int)
     with pytest.raises(ApiError, match=code):
         do(1, [(1, move)])
     assert len(tried) == tries
+
+
+def test_a_retry_waits_until_the_broken_transfer_has_released_the_disk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("vmpool.backup.transfer.parallel.POLL_INTERVAL_S", 0.0)
+    codes = ["VDI_IO_ERROR", *[BUSY] * ATTEMPTS_MAX]
+
+    def move(_watch: MonitorFactory) -> None:
+        if codes:
+            raise ApiError([codes.pop(0)])
+
+    do(1, [(1, move)])
+    assert not codes
 
 
 def test_progress_is_weighted_by_disk_size() -> None:
