@@ -331,7 +331,7 @@ def test_a_change_of_the_master_after_a_backup_neither_repeats_it_nor_makes_it_a
     store.initialize()
     told: list[Backup] = []
 
-    def away(*_: Any) -> None:
+    def away(*_: Any, **_how: Any) -> None:
         raise Unreachable("the master has ended")
 
     def tell(backup: Backup) -> None:

@@ -69,7 +69,7 @@ class Pool:
 
     def back_up(self, writes: Pattern, **settings: object) -> Backup:
         self.snapshots.append({**(self.snapshots[-1] if self.snapshots else {}), **writes})
-        disk: Any = SimpleNamespace(uuid=str(len(self.snapshots) - 1), vdi={"SR": "sr"})
+        disk: Any = SimpleNamespace(uuid=str(len(self.snapshots) - 1), size=SIZE, vdi={"SR": "sr"})
         snapshot: Any = SimpleNamespace(vm={"uuid": self.vm.uuid}, disk=disk.uuid)
         writer = self.vm.store.create_writer(cast("Any", self), cast("Any", self))
         vars(writer).update(settings)
