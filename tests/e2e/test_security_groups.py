@@ -40,7 +40,7 @@ def test_the_commands_of_the_guides_filter_a_guest_that_migrates_in_a_private_ne
     run("security-group remove-rule web in tcp 80,443")
     until(lambda: xenapi.VM.get_filter_status(vm)["0"]["state"] == "applied", what="the new rules")
     xenapi.VM.pool_migrate(vm, hosts["host2"], {})
-    assert xenapi.VM.get_filter_status(vm)["0"]["state"] == "applied"
+    until(lambda: xenapi.VM.get_filter_status(vm)["0"]["state"] == "applied", what="the new host")
     shown = json_output(pool, "security-group", "show", "web")
     assert (shown["rules"], shown["VMs"]) == (["out any", "in icmp"], ["shop"])
 
@@ -75,7 +75,8 @@ def test_the_web_ui_creates_a_private_network_and_assigns_a_group(
     vm, (network,) = make_vm("shop"), xenapi.network.get_by_name_label("backend")
     vif = xenapi.VIF.create({"VM": vm, "network": network, "device": "0"})
     page.evaluate("route => location.hash = route", f"vm={xenapi.VM.get_uuid(vm)}&tab=devices")
-    form = open_form(page, "Edit interface 0")
+    page.get_by_role("button", name="Edit interface 0").click()
+    form = page.get_by_role("dialog")
     form.get_by_label("Security group web").check()
     form.get_by_role("button", name="Save").click()
     page.get_by_text("security groups: web").wait_for()

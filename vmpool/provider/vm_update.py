@@ -166,8 +166,10 @@ class _Update:
             if (network, (mac or vif["MAC"]).lower()) != (vif["network"], vif["MAC"].lower()):
                 call = ("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
                 self._change_device(f"nic {device}", *call)
-            if groups == [] and vif.get("security_groups"):
-                self.request.add("VIF.set_security_groups", vif["ref"], [])
+            # A move can give it the new network's default groups.
+            is_moved = groups is not None and network != vif["network"] and "security_groups" in vif
+            if is_moved or (groups == [] and vif.get("security_groups")):
+                self.request.add("VIF.set_security_groups", vif["ref"], groups)
 
     def _add_nic(self, record: State) -> None:
         vif = self.request.add("VIF.create", record)

@@ -17,6 +17,8 @@ from shared.network.security_rules import TCP, UDP
 from shared.protocol.guest_networks import Connection
 
 _SIZE: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
+_BUCKETS: Final = _SIZE.with_name("nf_conntrack_buckets")
+_ENTRIES_PER_BUCKET: Final = 4
 # From linux/netfilter/nfnetlink_conntrack.h.
 _NEW, _GET, _DELETE = 0x100, 0x101, 0x102
 _ACK, _CREATE, _NESTED = 0x4, 0x400, 0x8000
@@ -41,6 +43,9 @@ _OPEN_TCP_STATES: Final = range(1, 7)
 def ensure_table_size(entries: int) -> None:
     """Raise the size of the kernel's table to `entries`, unless it is larger."""
     if int(_SIZE.read_text()) < entries:
+        # The kernel refuses a new entry if its bucket is too long.
+        if int(_BUCKETS.read_text()) < entries // _ENTRIES_PER_BUCKET:
+            _BUCKETS.write_text(str(entries // _ENTRIES_PER_BUCKET))
         _SIZE.write_text(str(entries))
 
 
@@ -85,7 +90,8 @@ def write_connection(connection: Connection, number: int, zone: int) -> None:
     key = header + _pack(_ORIGINAL | _NESTED, original) + in_zone
     with suppress(FileNotFoundError):
         # A packet that has arrived before this copy can make the wrong side the opener.
-        (found,) = query(NETLINK_NETFILTER, _GET, REQUEST, key)
+        # Only an acknowledgement ends this response, which the kernel marks as one of several.
+        (found,) = query(NETLINK_NETFILTER, _GET, REQUEST | _ACK, key)
         if attribute(found[4:], _ORIGINAL) != original:
             _send(_DELETE, key)
     half = ACCEPTOR if connection.is_incoming else OPENER

@@ -4,7 +4,7 @@ VM.get_allowed_VIF_devices is also declared here.
 """
 
 from dataclasses import replace
-from typing import Annotated
+from typing import Annotated, Final
 
 from pool_master.core.devices.operations import (
     DETACH_TIMEOUT_S,
@@ -42,12 +42,14 @@ from pool_master.core.rules.networks.security_groups import (
 from pool_master.core.rules.networks.vifs import (
     DEVICES,
     VIF_LOCK_ROLE,
+    assert_hosts_are_able,
     free_devices,
     nic_on,
     nic_settings_events,
     vif_network_error,
     vifs_of,
 )
+from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import (
     STRING,
     command,
@@ -80,6 +82,8 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NetworkRef, VifRef, derive, derive_ref
 from shared.xenapi.virtual_hardware import MTU_DEFAULT
+
+_CREATING_NICS: Final = (*operations_with(Trait.BOOTS), *operations_with(Trait.RESTORES))
 
 
 def created_vif(context: Context) -> VifRef:
@@ -118,6 +122,7 @@ def create(
     check_addresses(config)
     check_trunks(pool, config)
     check_device(config)
+    assert_hosts_are_able(pool, config)
     if any(other.config.device == config.device for other in vifs_of(pool, vm.ref)):
         raise DeviceAlreadyExists(config.device)
     mac = _resolve_mac(pool, vm, config)
@@ -199,9 +204,13 @@ def check_mac(mac: str) -> None:
 def destroy(pool: Pool, self: Vif) -> list[ev.Event]:
     """Destroy the specified VIF instance, which must be unplugged.
 
-    A plugged VIF is OPERATION_NOT_ALLOWED.
+    A plugged VIF is OPERATION_NOT_ALLOWED, and one of a starting VM OTHER_OPERATION_IN_PROGRESS.
     """
     _assert_unplugged(pool, self)
+    vm = pool.vms[self.config.VM]
+    if any(x in _CREATING_NICS for x in vm.current_operations.values()):
+        # The guest would keep the NIC, but lose its filter.
+        raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
     return [nev.VifDestroyed(vif=self.ref)]
 
 
@@ -222,6 +231,7 @@ def _validate_network(pool: Pool, vif: Vif, network: NetworkRef, mac: str) -> No
     _assert_not_being_deleted(network_of(pool, network))
     moved = with_changes(vif, config=with_changes(moved_vif(pool, vif.config, network), MAC=mac))
     check_trunks(pool, moved.config)
+    assert_hosts_are_able(pool, moved.config)
     vm = pool.vms[vif.config.VM]
     # The VIFs of a suspended VM remain attached, but the VM has no host.
     is_on_host = vif.currently_attached and vm.resident_on in pool.hosts

@@ -56,6 +56,7 @@ from pool_master.core.vm.operations import accept
 from pool_master.core.vm.saga import Saga
 from shared.limits.names import is_image_format, is_uuid
 from shared.limits.ranges import BYTES_RANGE, INCARNATION_RANGE
+from shared.protocol.guest_networks import SECURITY_GROUPS
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainState
 from shared.protocol.requests.found_domains import (
     EXACT_HARDWARE,
@@ -310,6 +311,12 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
         for nic in found.nics
         if _network_of(pool, host, nic) is None
     ]
+    obstacles += [
+        f"the host cannot enforce the default security groups of {network.config.name_label}: update it"
+        for nic in found.nics
+        if (network := _network_of(pool, host, nic)) and network.config.default_security_groups
+        if SECURITY_GROUPS not in pool.hosts[host].capabilities
+    ]
     return list(dict.fromkeys(obstacles))
 
 
@@ -550,6 +557,7 @@ def _vif_events(
             MAC=nic.mac,
             MTU=network.config.MTU,
             disconnected=nic.is_disconnected,
+            security_groups=network.config.default_security_groups,
         )
         events.append(new_vif(context.command_id, config))
     return events

@@ -15,7 +15,6 @@ from pool_master.core.hosts.metric_definitions import (
 from pool_master.core.rules.allowed.vm_operations import ALLOWED_POWER_STATES
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of, vm_of
-from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.schema.datamodel import DATETIME, FLOAT, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -141,13 +140,6 @@ def resolve_metrics_target(pool: Pool, request: DataSourceRequest) -> tuple[Host
     if vm.power_state not in expected:
         raise VmBadPowerState(vm.ref, expected=expected, actual=vm.power_state)
     return host_of(pool, vm.resident_on), vm
-
-
-def bridges_by_mac(pool: Pool, vm: VmRef) -> dict[str, str]:
-    """Return the bridge of each of the VM's VIFs, by MAC address."""
-    return {
-        vif.config.MAC: pool.networks[vif.config.network].config.bridge for vif in vifs_of(pool, vm)
-    }
 
 
 def data_source_record(

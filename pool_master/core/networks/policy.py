@@ -10,7 +10,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.access.host_keys import has_revoked_keys
+from pool_master.core.rules.access.host_keys import has_revoked_keys, is_member
 from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.networks.security_groups import group_named
 from pool_master.core.rules.networks.vifs import private_networks, vifs_of
@@ -75,7 +75,10 @@ def _host_nics(pool: Pool, host: HostRef) -> tuple[tuple[GuestNic, tuple[str, ..
 
 @cached
 def _peers(pool: Pool) -> dict[HostRef, MeshPeer]:
-    """Return the hosts of the mesh. A host that is being removed leaves it with its other keys."""
+    """Return the hosts of the mesh. A host leaves it when its other keys are revoked.
+
+    One that has lost the capability stays, because its guests may still use its tunnel.
+    """
     bridges = {network.config.bridge for network in private_networks(pool)}
     return {
         host.ref: MeshPeer(
@@ -84,15 +87,15 @@ def _peers(pool: Pool) -> dict[HostRef, MeshPeer]:
             key=host.tunnel_key,
             address=host.address,
             is_live=pool.is_reachable(host.ref),
-            is_expected=not any(
+            is_expected=PRIVATE_NETWORKS in host.capabilities
+            and not any(
                 (x.dependency, x.failure) == (Dependency.NETWORK, Failure.FAILS)
                 and x.subject in bridges
                 for x in host.reported_conditions
             ),
         )
         for host in pool.hosts.values()
-        if host.tunnel_key and PRIVATE_NETWORKS in host.capabilities
-        if not has_revoked_keys(pool, host)
+        if host.tunnel_key and is_member(pool, host) and not has_revoked_keys(pool, host)
     }
 
 

@@ -1,6 +1,5 @@
 """API methods of the class security_group, and those that assign groups to VIFs and networks."""
 
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Final
@@ -14,12 +13,13 @@ from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.networks.security_groups import (
     FIELD,
     assert_no_trunks,
+    check_name,
     checked_names,
     group_named,
     missing_groups,
     vifs_with_group,
 )
-from pool_master.core.rules.networks.vifs import capability_error
+from pool_master.core.rules.networks.vifs import assert_hosts_are_able
 from pool_master.core.schema.datamodel import (
     STRING,
     command,
@@ -46,9 +46,7 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import SecurityGroupRef, VifRef, VmRef, derive, derive_ref
 
-NAME_CHARACTERS_MAX: Final = 64
 USERS_NAMED_MAX: Final = 10
-_NAME: Final = re.compile(r"\w([\w .:/-]*\w)?")
 
 
 def created_group(context: Context) -> SecurityGroupRef:
@@ -68,9 +66,7 @@ def create(
     if created_group(context) in pool.security_groups:
         return []
     name = args.name_label
-    if len(name) > NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
-        why = f"use up to {NAME_CHARACTERS_MAX} letters, digits, spaces and the characters _.:/-"
-        raise InvalidValue("name_label", f"{name[: 2 * NAME_CHARACTERS_MAX]} ({why})")
+    check_name(name, "name_label")
     if group_named(pool, name):
         raise OperationNotAllowed(f"a security group is already named {name}")
     config, uuid = (
@@ -165,13 +161,9 @@ def set_security_groups(
     For a running guest, the call ends when its host enforces them. A host that cannot is
     VM_INCOMPATIBLE_WITH_THIS_HOST. A VIF with `trunks` is OPERATION_NOT_ALLOWED.
     """
-    config, vm = (
-        with_changes(self.config, security_groups=checked_names(pool, value)),
-        pool.vms[self.config.VM],
-    )
+    config = with_changes(self.config, security_groups=checked_names(pool, value))
     assert_no_trunks(config)
-    if vm.resident_on in pool.hosts and (error := capability_error(pool, config, vm.resident_on)):
-        raise error
+    assert_hosts_are_able(pool, config)
     setting = ev.FieldSet(
         object_class="VIF", ref=self.ref, field=FIELD, value=config.security_groups
     )

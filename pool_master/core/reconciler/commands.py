@@ -24,7 +24,7 @@ from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import decide_unsendable_command, stale_command_id
 from pool_master.core.rules.hardware.vtpms import awaited_vtpm_state
 from pool_master.core.rules.internal_errors import describe_exception
-from pool_master.core.rules.networks.vifs import needs_policy
+from pool_master.core.rules.networks.vifs import capability_error, needs_policy, vifs_of
 from pool_master.core.rules.outdated_hosts import is_new_work
 from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
@@ -111,6 +111,13 @@ def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
         return None
     if (host := pool.hosts[operation.host]).is_outdated and is_new_work(action):
         action = FailCommand(reason=outdated_host_error(host.name_label))
+    if isinstance(action, StartDomain | RestartDomain | ResumeDomain):
+        # A guest's own reboot is not placed, and its host may have lost a capability (I65).
+        vifs = vifs_of(pool, operation.vm)
+        if error := next(
+            filter(None, (capability_error(pool, x.config, host.ref) for x in vifs)), None
+        ):
+            action = FailCommand(reason=error.description[-1])
     uuid, incarnation = target or (derive(operation.task, "gone"), 0)
     return HostCommand(
         command_id=operation.command_id,

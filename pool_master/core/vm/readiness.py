@@ -11,7 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.rules.alerts import active_alerts
-from pool_master.core.rules.networks.vifs import nics_on
+from pool_master.core.rules.networks.vifs import nics_on, probed_bridges
 from pool_master.core.rules.scheduling.dependencies import (
     dependencies_of,
     is_running,
@@ -84,7 +84,7 @@ def port_probe_for(pool: Pool, vm: Vm) -> ProbePort | None:
     ]
     addresses = [named] if (named := READY_ADDRESS.value_in(config)) else dict.fromkeys(reported)
     return ProbePort(
-        nics={nic.mac: nic.bridge for nic in nics},
+        nics=probed_bridges(pool, vm.ref),
         port=port,
         is_in_service=True,
         addresses=tuple(filter(is_guest_address, addresses))[:ADDRESSES_MAX],

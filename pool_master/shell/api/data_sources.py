@@ -10,13 +10,13 @@ from pool_master.core.hosts.data_sources import (
     MetricsRequest,
     QueryHostDataSource,
     QueryVmDataSource,
-    bridges_by_mac,
     data_source_record,
     resolve_metrics_target,
 )
 from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.metric_definitions import GUEST_METRICS, HOST_METRICS
 from pool_master.core.rules.lookup import host_of
+from pool_master.core.rules.networks.vifs import probed_bridges
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.time_zones import local_time
@@ -69,7 +69,7 @@ async def handle_metrics_call(
     ):
         if int(port[1]) > PORT_MAX:
             raise InvalidValue("data_source", request.data_source)
-        return await _probe_port(hosts, host, bridges_by_mac(pool, request.self), int(port[1]))
+        return await _probe_port(hosts, host, probed_bridges(pool, request.self), int(port[1]))
     query = ReadMetrics(
         vm_uuids=() if vm is None else (vm.uuid,), has_host=vm is None, is_latest=True
     )

@@ -74,7 +74,9 @@ def machine():
 
 @pytest.fixture(params=["plain", "br_netfilter"])
 def host(request, machine, tmp_path):
-    sh(f"nft flush ruleset; {'rmmod' if request.param == 'plain' else 'modprobe'} br_netfilter || true")
+    sh(
+        f"nft flush ruleset; {'rmmod' if request.param == 'plain' else 'modprobe'} br_netfilter || true"
+    )
     made = Host(tmp_path, MACS)
     made.identify()
     yield made
@@ -149,6 +151,7 @@ def test_a_connection_opens_no_port_in_another_network(host):
 
 
 def test_no_guest_fills_the_table_of_connections(host):
+    sh("modprobe nf_conntrack")
     TABLE_SIZE.write_text("100")
     host.assign(a=[SERVER], most=40)
     assert int(TABLE_SIZE.read_text()) >= HOST_CONNECTIONS + 40
@@ -230,7 +233,8 @@ def test_copied_connections_continue_on_the_destination(host, version):
     host.assign(a=[SERVER], b=[["in tcp 2000-2999"]])
     assert not passes(answering, asking, b"lost")
     assert passes(*incoming[::-1])  # This makes the guest the opener.
-    assert not host.runner.run(host.filter.adopt_connections(connections))
+    error = host.runner.run(host.filter.adopt_connections(connections))
+    assert not error, error
     assert passes(answering, asking)
     assert all(passes(*x[::-1]) for x in (outgoing, shared, *others))
     host.assign(a=[SERVER[1:]])

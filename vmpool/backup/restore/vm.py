@@ -129,6 +129,9 @@ def restore(
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         empty = _create_excluded_disks(client, backup, rollback, name=name, sr=sr, job=job)
         records = _build_import_records(backup, name, network=network, disks=disks, more=empty)
+        if job and network:  # In a test's isolated network, groups would only block the probe.
+            for vif in records[2]:
+                vif.pop("security_groups", None)
         vm = _import_record(client, records, "" if keeps_identity else backup.pool_uuid, job=job)
         rollback.append(partial(_destroy_incomplete_vm, client, vm))
         if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
@@ -145,6 +148,12 @@ def _complete_vm(
     client: PoolClient, progress: Progress, vm: str, backup: Backup, *, is_disconnected: bool
 ) -> None:
     """Take the steps of a restore that follow the creation of the VM."""
+    if any(vif.get("security_groups") for vif in backup.vifs) and not all(
+        "security_groups" in client.call("VIF.get_record", x) for x in api(client).VM.get_VIFs(vm)
+    ):
+        is_disconnected = True
+        text = "restored with its NICs disconnected: update the pool, which has no security groups"
+        progress.notify(text, Notice.WARNING)
     if is_disconnected:
         disconnect_vifs(client, vm)
     _restore_tpm(client, progress, vm, backup)

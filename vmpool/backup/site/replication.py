@@ -443,8 +443,16 @@ class SiteReplicator:
             missing_vifs[vif["device"]] = {**vif, "VM": replica, "network": network}
             # Each pool decides on its own exemptions from the frame filter.
             missing_vifs[vif["device"]].pop("frame_filter_exempt", None)
-            if not vif.get("security_groups"):  # It gets the default groups of its network there.
-                missing_vifs[vif["device"]].pop("security_groups", None)
+            if not vif.get("security_groups"):
+                there = self.remote.call("network.get_record", network)
+                defaults = there.get("default_security_groups", [])
+                missing_vifs[vif["device"]]["security_groups"] = defaults
+                if defaults and vif.get("trunks"):
+                    missing_vifs[vif["device"]]["trunks"] = []
+                    self._omit(
+                        f"replicated without the trunks of its NIC {vif['device']}, because its "
+                        f"network in pool {self.remote_name} has default security groups"
+                    )
             elif lacking := self._missing_groups(vif["security_groups"]):
                 missing_vifs[vif["device"]]["disconnected"] = True
                 self._omit(

@@ -97,7 +97,8 @@ def _temporary_clone(
         for ref in vifs:
             vif = api(client).VIF.get_record(ref)
             api(client).VIF.destroy(ref)
-            api(client).VIF.create({**vif, "network": network})
+            # In the isolated network, security groups would only block the probe.
+            api(client).VIF.create({**vif, "network": network, "security_groups": []})
         yield clone
     finally:
         client.disconnect()

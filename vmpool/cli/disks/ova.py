@@ -47,6 +47,10 @@ _ADDRESS_WARNING: Final = (
     "An OVA does not include MAC addresses, so an imported guest may lose the address {}. "
     "Export an XVA to include them."
 )
+_GROUPS_WARNING: Final = (
+    "An OVA does not include security groups, so it has the NICs with groups as disconnected. "
+    "Export an XVA to include them."
+)
 _PROPERTIES_WARNING: Final = (
     "An OVA does not include the VM's OVF properties. Export an XVA to include them."
 )
@@ -67,6 +71,8 @@ def export_ova(client: PoolClient, terminal: Terminal, vm: str, path: Path) -> N
         terminal.print_note(_TPM_WARNING, "yellow")
     if address := record["other_config"].get(STATIC_ADDRESS_KEY):
         terminal.print_note(_ADDRESS_WARNING.format(address), "yellow")
+    if any(client.call("VIF.get_record", x).get("security_groups") for x in record["VIFs"]):
+        terminal.print_note(_GROUPS_WARNING, "yellow")
     attached = disk_vbds(client, vm)
     vbds = [x for x in attached if x["mode"] == "RW" or OVF_ENVIRONMENT not in x["other_config"]]
     if vbds != attached:
@@ -114,7 +120,9 @@ def _describe_vm(
         disconnected_nics=tuple(
             index
             for index, vif in enumerate(vifs)
-            if vif["disconnected"] or vif["locking_mode"] == VifLockingMode.DISABLED
+            if vif["disconnected"]
+            or vif["locking_mode"] == VifLockingMode.DISABLED
+            or vif.get("security_groups")
         ),
         has_uefi=record["HVM_boot_params"].get("firmware") == "uefi",
         has_secure_boot=platform.get("secureboot") == "true",

@@ -161,7 +161,8 @@ def _assert_vif_locks_intact(before: Pool, after: Pool, ref: VmRef, method: str)
     """Refuse to add, remove or move a VIF, or change its MAC, if the VM has a locked VIF.
 
     A lock on one VIF has no effect if the VM can use another VIF instead. The same holds for security
-    groups. A VM whose VIFs all have only their networks' default groups may get another such VIF.
+    groups. A VM whose VIFs all have only their networks' default groups may get another such VIF,
+    unless it has run, and that VIF brings further groups.
     """
     if ref not in after.vms or not has_locked_vif(before, ref):
         return
@@ -174,6 +175,9 @@ def _assert_vif_locks_intact(before: Pool, after: Pool, ref: VmRef, method: str)
         is_locked(with_changes(x.config, security_groups=())) for x in vifs_of(before, ref)
     )
     is_default = not has_lock and all(_has_default_groups(after, x) for x in vifs)
+    held = {name for x in vifs_of(before, ref) for name in x.config.security_groups}
+    if before.vms[ref].last_incarnation and any({*x.security_groups} - held for x in vifs):
+        is_default = False
     if old != new and not (is_default and {*old} < {*new}):
         restriction = "a locked VIF" if has_lock else "security groups"
         raise PermissionDenied(

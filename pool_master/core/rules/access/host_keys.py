@@ -13,3 +13,11 @@ def has_revoked_keys(pool: Pool, host: Host) -> bool:
     """
     task = pool.ejection_of(host.uuid)
     return task is not None and pool.tasks[task].progress >= KEY_REVOCATION_PROGRESS
+
+
+def is_member(pool: Pool, host: Host) -> bool:
+    """Return whether the leader's machine lists the host, which ends with `vmpool host revoke`.
+
+    A pool that is not installed has no such list.
+    """
+    return not pool.record.machines or host.uuid in pool.record.machines

@@ -1,5 +1,6 @@
 """Which security groups a VIF has, whether it is new, moved, copied or from another pool (I65)."""
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -16,6 +17,8 @@ from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NetworkRef
 
 FIELD: Final = "security_groups"
+NAME_CHARACTERS_MAX: Final = 64
+_NAME: Final = re.compile(r"\w([\w .:/-]*\w)?")
 _BY_NAME: Final = Index[SecurityGroup]("security_groups", lambda group: group.config.name_label)
 _VIFS_BY_GROUPS: Final = Index[Vif]("vifs", lambda vif: vif.config.security_groups)
 
@@ -41,6 +44,13 @@ def vifs_with_group(pool: Pool, name: str) -> list[Vif]:
     return [vif for vif in found if not pool.vms[vif.config.VM].is_a_snapshot]
 
 
+def check_name(name: str, field: str) -> None:
+    """Raise InvalidValue about `field` unless a group can have this name."""
+    if len(name) > NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
+        why = f"use up to {NAME_CHARACTERS_MAX} letters, digits, spaces and the characters _.:/-"
+        raise InvalidValue(field, f"{name[: 2 * NAME_CHARACTERS_MAX]} ({why})")
+
+
 def checked_names(
     pool: Pool, names: Iterable[str], *, may_be_missing: bool = False
 ) -> tuple[str, ...]:
@@ -52,6 +62,8 @@ def checked_names(
     unique = tuple(sorted(set(names)))
     if len(unique) > GROUPS_PER_VIF_MAX:
         raise InvalidValue(FIELD, f"{len(unique)} groups (a NIC can have {GROUPS_PER_VIF_MAX})")
+    for name in unique:
+        check_name(name, FIELD)
     if not may_be_missing and (missing := missing_groups(pool, unique)):
         raise InvalidValue(FIELD, f"{missing[0]} (the pool has no security group with this name)")
     return unique

@@ -158,6 +158,17 @@ def capability_error(pool: Pool, vif: VifConfig, host: HostRef) -> XenApiError |
     return None
 
 
+def assert_hosts_are_able(pool: Pool, vif: VifConfig) -> None:
+    """Refuse a VIF that its VM's present or next host lacks the capability for.
+
+    This includes an unplugged VIF, which the guest gets with its next reboot.
+    """
+    vm = pool.vms[vif.VM]
+    for host in (vm.resident_on, vm.scheduled_to_be_resident_on):
+        if host in pool.hosts and (error := capability_error(pool, vif, host)):
+            raise error
+
+
 def needs_policy(pool: Pool, vm: VmRef) -> bool:
     """Return whether a host must fetch its network policy before it gives the VM a NIC."""
     configs = (vif.config for vif in vifs_of(pool, vm))
@@ -295,6 +306,15 @@ def guest_networks(pool: Pool, host: HostRef) -> frozenset[NetworkRef]:
     guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
     vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
     return frozenset(vif.config.network for vif in vifs if vif.currently_attached)
+
+
+def probed_bridges(pool: Pool, vm: VmRef) -> dict[str, str]:
+    """Return the bridges on which a host may probe a guest's port, by MAC address.
+
+    Hosts never take part in a private network.
+    """
+    networks = {x.config.MAC.lower(): pool.networks[x.config.network] for x in vifs_of(pool, vm)}
+    return {mac: x.config.bridge for mac, x in networks.items() if not x.tunnel_id}
 
 
 def nics_of(pool: Pool, vm: VmRef) -> tuple[str, ...]:

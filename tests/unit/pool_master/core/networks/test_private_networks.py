@@ -3,6 +3,7 @@
 from base64 import b64encode
 
 from pool_master.core.networks.policy import decide_tunnel_key, host_policy
+from pool_master.core.rules.networks.vifs import probed_bridges
 from shared.protocol.guest_networks import PRIVATE_NETWORKS, Mesh
 from shared.xenapi.refs import HostRef, NetworkRef
 from tests.support.facts import (
@@ -17,7 +18,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 
-KEYS = {host: b64encode(bytes([n]) * 32).decode() for n, host in enumerate((HOST, HOST_2, HOST_3))}
+KEYS = {host: b64encode(bytes([n]) * 32).decode() for n, host in enumerate((HOST, HOST_2))}
 
 
 def a_private_network() -> tuple[Example, NetworkRef]:
@@ -29,8 +30,8 @@ def a_private_network() -> tuple[Example, NetworkRef]:
     example.when_called("network.create_private", {"name_label": "backend"}).then_apply()
     (network,) = example.pool.networks
     example.when_called("VIF.create", {"device": "0", "network": network, "VM": VM}).then_apply()
-    for host, key in KEYS.items():
-        example.record(decide_tunnel_key(example.pool, host, key))
+    for host in (HOST, HOST_2):
+        example.record(decide_tunnel_key(example.pool, host, KEYS[host]))
     return example, network
 
 
@@ -70,3 +71,22 @@ def test_a_removed_host_leaves_the_mesh_and_the_last_network_closes_it() -> None
     example.when_called("VM.destroy", VM).then_apply()
     example.when_called("network.destroy", network).then_apply()
     assert mesh_of(example, HOST) == Mesh()
+
+
+def test_a_revoked_host_leaves_the_mesh() -> None:
+    example, _ = a_private_network()
+    for members, peers in (((HOST, HOST_2), 1), ((HOST,), 0)):
+        machines = {example.host(x).uuid: {"name": "a"} for x in members}
+        example.when_called("pool.set_machines", example.pool.record.ref, machines).then_apply()
+        assert len(mesh_of(example, HOST).peers) == peers
+
+
+def test_a_host_that_fails_its_test_of_the_kernel_keeps_its_tunnel() -> None:
+    example, _ = a_private_network()
+    example.record([host_described(2)])
+    assert mesh_of(example, HOST_2).peers
+    assert [x.is_expected for x in mesh_of(example, HOST).peers] == [False]
+
+
+def test_no_host_probes_a_port_inside_it() -> None:
+    assert probed_bridges(a_private_network()[0].pool, VM) == {}

@@ -1,13 +1,18 @@
 """Security groups: their limits, the VIFs that get them, and the hosts that may run those (I65)."""
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from pool_master.core.api.guards.authorization import decide_authorized
 from pool_master.core.networks import policy
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.rules.networks.security_groups import group_named
 from shared.protocol.guest_networks import SECURITY_GROUPS, GuestNic
+from shared.protocol.messages import FailCommand
+from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.refs import NetworkRef
 from tests.support.controllers import alerts
 from tests.support.facts import (
@@ -20,7 +25,7 @@ from tests.support.facts import (
     vm_created,
     vm_started,
 )
-from tests.support.spec import Example, given
+from tests.support.spec import Example, bind, given
 from tests.support.storage import record
 
 MAC = "02:00:00:00:00:0a"
@@ -174,8 +179,63 @@ def test_a_guest_on_a_host_without_the_capability_gets_no_group() -> None:
     example.when_called("VIF.set_security_groups", vif, ["web"]).then_refused_with(
         "VM_INCOMPATIBLE_WITH_THIS_HOST"
     )
-    second = add_vif(example, add_network(example, "dmz", "web"), "1")
-    example.when_called("VIF.plug", second).then_refused_with("VM_INCOMPATIBLE_WITH_THIS_HOST")
+    # The guest would get an unplugged VIF with its next reboot.
+    dmz, second = (
+        add_network(example, "dmz", "web"),
+        add_vif(example, add_network(example, "x"), "1"),
+    )
+    for call in (
+        ("VIF.create", {"device": "2", "network": dmz, "VM": VM}),
+        ("VIF.move", second, dmz),
+    ):
+        example.when_called(*call).then_refused_with("VM_INCOMPATIBLE_WITH_THIS_HOST")
+
+
+def test_a_host_that_has_lost_the_capability_gets_no_start_of_a_filtered_vm() -> None:
+    example, _, _ = a_filtered_vm()
+    example.when_called("VM.start", VM, False, False).then_apply()
+    example.record([host_described(1)])
+    ((_, command),) = plan_all_commands(example.pool)
+    assert isinstance(command.action, FailCommand)
+    assert "security groups" in command.action.reason
+
+
+def test_a_starting_vm_keeps_its_vif() -> None:
+    example, _, vif = a_filtered_vm()
+    example.when_called("VM.start", VM, False, False).then_apply()
+    example.when_called("VIF.destroy", vif).then_refused_with("OTHER_OPERATION_IN_PROGRESS")
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_vm_admin_gives_no_further_groups_to_a_vm_that_has_run(*, has_run: bool) -> None:
+    example = given(*a_pool(capabilities=ABLE), vm_created())
+    for name in ("web", "open"):
+        add_group(example, name)
+    web, wide = (add_network(example, name, name) for name in ("web", "open"))
+    add_vif(example, web)
+    example.record([vm_started()] * has_run)
+    example.actor = replace(example.actor, role="vm-admin")
+
+    def may_add(network: str) -> bool:
+        values = [{"device": "1", "network": network, "VM": VM}]
+        method, request = bind("VIF.create", *values)
+        context = example.next_context("VIF.create")
+        with suppress(PermissionDenied):
+            decide_authorized(
+                example.pool, context, api_method=method, request=request, values=values
+            )
+            return True
+        return False
+
+    assert (may_add(web), may_add(wide)) == (True, not has_run)
+
+
+@pytest.mark.parametrize("name", ["", "a\x1b[", "x" * 3_000], ids=["empty", "control", "long"])
+def test_a_disconnected_vif_takes_no_impossible_name(name: str) -> None:
+    example, _, _ = a_filtered_vm()
+    fields = {"device": "1", "network": add_network(example, "x"), "VM": VM, "disconnected": True}
+    created = example.when_called("VIF.create", fields | {"security_groups": [name]})
+    created.then_refused_with("INVALID_VALUE")
 
 
 def test_a_changed_rule_changes_only_the_policies_of_the_hosts_that_have_the_group() -> None:
