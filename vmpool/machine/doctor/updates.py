@@ -63,7 +63,7 @@ def reboot_reasons(root: Path, running: str, booted_s: int) -> Iterator[str]:
     """
     images = {x.name.removeprefix("vmlinuz-"): x for x in root.glob("boot/vmlinuz-*")}
     similar = (release for release in images if _flavor_of(release) == _flavor_of(running))
-    newest = max(similar, key=lambda x: [int(n) for n in re.findall(r"\d+", x)], default=running)
+    newest = max(similar, key=_version_of, default=running)
     if newest != running:
         yield f"Linux {newest} is installed, but {running} is running"
     elif running in images and 0 < booted_s < _changed_s(images[running]):
@@ -76,6 +76,11 @@ def reboot_reasons(root: Path, running: str, booted_s: int) -> Iterator[str]:
         with suppress(OSError):
             packages = (root / "run/reboot-required.pkgs").read_text(errors="replace").split()
         yield f"the update of {', '.join(sorted({*packages})) or 'a package'} requires a reboot"
+
+
+def _version_of(release: str) -> list[int]:
+    """Return the numbers in a kernel's release, without that in a flavor such as "amd64"."""
+    return [int(x) for x in re.findall(r"\d+", release.removesuffix(_flavor_of(release)))]
 
 
 def _flavor_of(release: str) -> str:

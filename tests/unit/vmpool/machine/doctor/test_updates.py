@@ -61,6 +61,8 @@ def test_microcode_that_was_installed_after_the_boot_requires_a_reboot(tmp_path:
         ("6.1.0-9-amd64", ["6.1.0-10-amd64"], FUTURE_S, True),
         ("6.1.0-10-amd64", ["6.1.0-9-amd64", "6.1.0-11-cloud-amd64"], FUTURE_S, False),
         ("6.1.0-10-amd64", ["6.12.43+deb13-amd64"], FUTURE_S, True),
+        ("6.12.74+deb13-amd64", ["6.12.74+deb13+1-amd64"], FUTURE_S, True),
+        ("6.12.90+deb13.1-amd64", ["6.12.90+deb13-amd64"], FUTURE_S, False),
         ("6.1.0-10-amd64", [], 1, True),
     ],
 )
