@@ -126,11 +126,13 @@ async def test_a_run_installs_all_that_needs_no_removal_except_vmpool(
 
 
 async def test_a_security_run_installs_nothing_else(machine: ScratchMachine) -> None:
-    machine.has("library", "editor")
-    machine.repository.publish("library", "2", suite=SECURITY)
+    machine.has("library", "editor", "superseded")
+    for name, version in (("library", "2"), ("editor", "1"), ("editor", "0"), ("superseded", "2")):
+        machine.repository.publish(name, version, suite=SECURITY)
     machine.repository.publish("editor", "2")
+    machine.repository.publish("superseded", "3")  # A point release includes the fix.
     await machine.patch(PatchStep.INSTALL_SECURITY)
-    assert machine.versions() == {"library": "2", "editor": "1"}
+    assert machine.versions() == {"library": "2", "editor": "1", "superseded": "3"}
 
 
 async def test_vmpool_is_not_updated_as_a_dependency(machine: ScratchMachine) -> None:

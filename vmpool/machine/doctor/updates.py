@@ -19,12 +19,16 @@ from shared.protocol.requests.diagnostics import PackageStatus, PendingUpdate
 APT_TIMEOUT_S: Final = 25.0
 # Unlike a simulated upgrade, this also lists held packages, and works while dpkg is interrupted.
 LIST_UPGRADABLE: Final = (
-    *("apt", "list", "--upgradable", "-o", "Apt::Cmd::Disable-Script-Warning=true"),
+    *("apt", "list", "--upgradable", "--all-versions"),
+    *("-o", "Apt::Cmd::Disable-Script-Warning=true"),
     *("-o", "Dir::Cache::pkgcache=", "-o", "Dir::Cache::srcpkgcache="),
 )
+# The candidate, and the lines of the versions between it and the installed one.
 _UPGRADABLE: Final = re.compile(
-    r"^([^/\s]+)/(\S*) (\S+) \S+ \[upgradable from: ([^\]\s]+)\]", re.MULTILINE
+    r"^([^/\s]+)/(\S*) (\S+) \S+ \[upgradable from: ([^\]\s]+)\]((?:\n\1/[^\[\n]*$)*)",
+    re.MULTILINE,
 )
+_SECURITY_SUITE: Final = re.compile(r"/\S*-security")
 # The end of a kernel's release, such as "-cloud-amd64".
 _FLAVOR: Final = re.compile(r"(-[a-z][a-z0-9]*)*$")
 
@@ -48,10 +52,18 @@ def package_status(root: Path = Path("/")) -> PackageStatus:
 
 
 def parse_upgradable(listing: str) -> list[PendingUpdate]:
-    """Return the updates in the output of LIST_UPGRADABLE."""
+    """Return the updates in the output of LIST_UPGRADABLE.
+
+    An update that supersedes a pending security update, as in a point release, is one too.
+    """
     return [
-        PendingUpdate(package=name, installed=old, available=new, is_security="-security" in suites)
-        for name, suites, new, old in _UPGRADABLE.findall(listing)
+        PendingUpdate(
+            package=name,
+            installed=old,
+            available=new,
+            is_security=bool(_SECURITY_SUITE.search(f"/{suites}{skipped}")),
+        )
+        for name, suites, new, old, skipped in _UPGRADABLE.findall(listing)
     ]
 
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from shared.process.background import run_program_async
 from shared.xenapi.patching import PackageUpdate
@@ -83,7 +83,12 @@ class Apt:
             for x in listed
             if x.package not in planned
         ]
-        updates = [x for x in (*_parse(upgrade), *kept) if x.package != OWN_PACKAGE]
+        fixed = {x.package for x in listed if x.is_security}
+        updates = [
+            replace(x, is_security=x.is_security or x.package.partition(":")[0] in fixed)
+            for x in (*_parse(upgrade), *kept)
+            if x.package != OWN_PACKAGE
+        ]
         await self._assert_same_release(upgrade, updates)
         return updates
 
