@@ -104,6 +104,24 @@ async def test_no_response_is_sent_while_an_earlier_process_is_installing(
     assert (host.executed, host.recorded) == ([], [])
 
 
+async def test_no_response_is_sent_if_apt_outlives_systemd_run(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    polls_left: list[bool] = []
+
+    async def lose_connection(*_: object, **_options: object) -> str:
+        polls_left.extend([True] * 3)
+        return "apt-get failed"
+
+    monkeypatch.setattr(Steps, "execute", lambda steps, _step: steps.install(["apt-get"]))
+    monkeypatch.setattr(responder, "run_installer", lose_connection)
+    monkeypatch.setattr(responder, "is_installer_running", lambda: polls_left and polls_left.pop())
+    monkeypatch.setattr(responder, "INSTALLER_POLL_INTERVAL_S", 0.0)
+    host.request(PatchStep.INSTALL)
+    await host.start_service().respond(host.read(), host.machine)
+    assert (len(host.recorded), polls_left) == (1, [])
+
+
 async def test_an_inactive_request_gets_a_response_but_is_not_executed(host: Host) -> None:
     service = host.start_service()
     for step, valid_s in ((PatchStep.CHECK, 60), (None, 0), (PatchStep.INSTALL, -1)):

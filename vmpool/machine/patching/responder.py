@@ -54,6 +54,7 @@ from vmpool.machine.patching.steps import OPT_OUT, Steps
 REPORT_FILE: Final = LOCAL / "packages.json"
 ARCHIVES: Final = CACHE / "patches"
 POLL_INTERVAL_S: Final = 5.0
+INSTALLER_POLL_INTERVAL_S: Final = 0.5
 DELAY_S_MAX: Final = 60.0
 SURVEY_INTERVAL_S: Final = 3_600.0
 # A change of one of these files causes a survey.
@@ -181,4 +182,8 @@ class PatchResponder:
 
 
 async def _install(proxy: HttpProxy | None, command: Sequence[str]) -> str:
-    return await run_installer(command, variables=UNATTENDED, proxy=proxy, timeout_s=None)
+    error = await run_installer(command, variables=UNATTENDED, proxy=proxy, timeout_s=None)
+    # systemd-run can end before its unit, for example when a package restarts systemd or D-Bus.
+    while is_installer_running():  # noqa: ASYNC110 - systemd sends no event
+        await asyncio.sleep(INSTALLER_POLL_INTERVAL_S)
+    return error
