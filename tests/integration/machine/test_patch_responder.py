@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from host_agent.shell.power import Power
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
+from shared.network.http_proxy import HttpProxy
 from shared.xenapi.patching import PackageReport, PatchStep
 from tests.integration.machine.masters import LOOPBACK, a_master
 from vmpool.machine.config.machine_files import Identity
@@ -120,6 +121,36 @@ async def test_no_response_is_sent_if_apt_outlives_systemd_run(
     host.request(PatchStep.INSTALL)
     await host.start_service().respond(host.read(), host.machine)
     assert (len(host.recorded), polls_left) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_proxied"),
+    [
+        ("sources.list", "deb http://mirror/a b c\n# deb [trusted=yes] http://mirror/d ./", True),
+        ("sources.list", "deb [arch=amd64 trusted=yes] http://mirror/a ./", False),
+        ("sources.list", "deb [trusted=yes] https://mirror/a ./", True),
+        ("sources.list.d/a.list", "deb [allow-insecure=true] http://mirror:80/a ./", False),
+        ("sources.list.d/a.sources", "URIs: http://mirror/a\nSuites: ./\nTrusted: yes", False),
+        ("sources.list.d/a.sources", "URIs: http://mirror/a\nTrusted: no", True),
+        ("apt.conf.d/lax", 'APT::Get::AllowUnauthenticated "true";', False),
+    ],
+)
+async def test_the_pools_proxy_cannot_forge_the_packages_of_an_unsigned_source(
+    host: Host, monkeypatch: pytest.MonkeyPatch, name: str, text: str, *, is_proxied: bool
+) -> None:
+    exceptions: list[str] = []
+
+    async def execute(steps: Steps, _step: PatchStep) -> None:
+        exceptions.extend(steps.apt.variables["no_proxy"].split(","))
+
+    for path, content in {"sources.list": "deb http://mirror/debian a main", name: text}.items():
+        (file := host.root / "etc/apt" / path).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(content)
+    monkeypatch.setattr(Steps, "execute", execute)
+    monkeypatch.setattr(responder, "request_proxy", lambda *_: HttpProxy(url="http://proxy:3128"))
+    host.request(PatchStep.CHECK)
+    await host.start_service().respond(host.read(), host.machine)
+    assert ("mirror" not in exceptions) == is_proxied
 
 
 async def test_an_inactive_request_gets_a_response_but_is_not_executed(host: Host) -> None:

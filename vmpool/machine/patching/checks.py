@@ -1,6 +1,7 @@
 """Checks this machine before and after an installation of updates."""
 
 import fcntl
+import re
 import shutil
 import struct
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,14 @@ UNPACK_BYTES: Final = 200 << 20
 KERNEL_MODULES_BYTES: Final = 600 << 20
 # struct flock: the type, the origin, the start, the length and the process ID.
 _FLOCK: Final = struct.Struct("hhqqi4x")
+_COMMENT: Final = re.compile(r"(?:^|\s)(?:#|//).*", re.MULTILINE)
+# An option of a source, or of apt, that accepts packages without a valid signature.
+_UNSIGNED: Final = re.compile(
+    r"\b(?:trusted|allow-?(?:insecure|weak|unauthenticated|downgrade-?to)[\w-]*)[\s:=\"]+"
+    r"(?:yes|true|with|on|enable|1)\b",
+    re.IGNORECASE,
+)
+_HTTP_SERVER: Final = re.compile(r"\bhttp://(?:[^/\s]*@)?(\[[\w:.]+\]|[\w.-]+)")
 
 
 def lock_holder(root: Path) -> str:
@@ -53,6 +62,25 @@ def assert_space(root: Path, updates: Sequence[PackageUpdate]) -> None:
                 f"/{name} has {free >> 20} MiB free, but the updates need {-(-needed >> 20)} MiB; "
                 "free some space, for example by removing old kernels with `apt-get autoremove`"
             )
+
+
+def unsigned_servers(root: Path) -> list[str]:
+    """Return the servers whose packages a proxy could forge: neither TLS nor apt verifies them."""
+    texts = dict[Path, str]()
+    for pattern in ("apt.conf", "apt.conf.d/*", "sources.list", "sources.list.d/*"):
+        for file in sorted(root.glob(f"etc/apt/{pattern}")):
+            with suppress(OSError):
+                texts[file] = _COMMENT.sub("", file.read_text(errors="replace"))
+    settings = {x for x in texts if "apt.conf" in {x.name, x.parent.stem}}
+    is_lax = any(_UNSIGNED.search(texts[x]) for x in settings)
+    return [
+        server.strip("[]")
+        for file, text in texts.items()
+        if file not in settings
+        for source in re.split(r"\n\s*\n" if file.suffix == ".sources" else r"\n", text)
+        if is_lax or _UNSIGNED.search(source)
+        for server in _HTTP_SERVER.findall(source)
+    ]
 
 
 def outdated_guests(processes: Path) -> Iterator[str]:

@@ -48,7 +48,7 @@ from vmpool.machine.joining.messages import MemberRequest
 from vmpool.machine.joining.package_reports import record_packages
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.patching.apt import UNATTENDED, Apt, PatchError
-from vmpool.machine.patching.checks import lock_holder
+from vmpool.machine.patching.checks import lock_holder, unsigned_servers
 from vmpool.machine.patching.steps import OPT_OUT, Steps
 
 REPORT_FILE: Final = LOCAL / "packages.json"
@@ -128,6 +128,9 @@ class PatchResponder:
         if step is PatchStep.REBOOT:
             return "a host reboots through its agent" if machine.is_host else self._steps.disabled()
         proxy = await asyncio.to_thread(request_proxy, plan, self._identity, machine)
+        if proxy:  # A pool-admin chooses it, and must not thereby choose what root installs.
+            unsigned = await asyncio.to_thread(unsigned_servers, self._root)
+            proxy = replace(proxy, exceptions=(*proxy.exceptions, *unsigned))
         apt = replace(self._steps.apt, variables=proxy_variables(proxy))
         try:
             await replace(self._steps, apt=apt, install=partial(_install, proxy)).execute(step)
