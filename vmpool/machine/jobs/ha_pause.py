@@ -16,11 +16,11 @@ from vmpool.client.pool_client import PoolClient
 TOLERANCE_S: Final = 60
 
 
-def pause_ha(seconds: float, client: PoolClient) -> None:
-    """Ensure that HA is paused for at least this long, if it is enabled."""
+def pause_ha(seconds: float, client: PoolClient, *, slack_s: float = 0.0) -> None:
+    """Pause HA for this long if it is enabled, unless a pause ends at most `slack_s` earlier."""
     ((ref, pool),) = client.call("pool.get_all_records").items()
     until_s, now_s = _paused_until_s(pool), time.time()
-    if not pool["ha_enabled"] or until_s >= now_s + seconds:
+    if not pool["ha_enabled"] or until_s >= now_s + seconds - slack_s:
         return
     # A key that has outlived its pause says nothing about a later one.
     users_s, own_s = _recorded(pool)
@@ -29,6 +29,14 @@ def pause_ha(seconds: float, client: PoolClient) -> None:
         "pool", ref, PAUSED_FOR_PATCH.key, f"{users_s} {int(now_s + seconds)}"
     )
     client.call("pool.pause_ha", int(seconds))
+
+
+def extend_pause(seconds: float, client: PoolClient) -> None:
+    """Call `pause_ha` if its earlier pause is still in effect."""
+    (pool,) = client.call("pool.get_all_records").values()
+    _, own_s = _recorded(pool)
+    if own_s and abs(_paused_until_s(pool) - own_s) <= TOLERANCE_S:
+        pause_ha(seconds, client)
 
 
 def resume_ha(client: PoolClient) -> None:

@@ -39,7 +39,7 @@ from vmpool.client.progress import Notice
 from vmpool.client.retry import retry_until_success, transfer_leadership
 from vmpool.client.settings import Target
 from vmpool.client.tasks import run_task, start_task, wait_for_task
-from vmpool.machine.jobs.ha_pause import pause_ha, resume_ha
+from vmpool.machine.jobs.ha_pause import extend_pause, pause_ha, resume_ha
 from vmpool.machine.jobs.pool_update import Installer, UpdateProgress
 from vmpool.machine.jobs.rolling_update import (
     INSTALL_TIMEOUT_S,
@@ -53,6 +53,7 @@ from vmpool.machine.joining.plan_store import PlanStore
 
 # A host learns of a request within a minute, and may then wait for a lock and for its sources.
 CHECK_TIMEOUT_S: Final = 420.0
+PAUSE_RENEWAL_INTERVAL_S: Final = 600.0
 
 
 def run_patch(target: Target, job: PatchJob, store: PlanStore) -> None:
@@ -126,6 +127,8 @@ class RollingPatch(RollingUpdate):
         ]
 
     def _take_over(self, await_previous: Callable[[], None]) -> None:
+        # The wait for an installation begins anew, so its pause must too.
+        self._retry(partial(extend_pause, INSTALL_TIMEOUT_S))
         await_previous()
 
     def _update_all(self) -> None:
@@ -240,7 +243,7 @@ class RollingPatch(RollingUpdate):
             raise OperationError("; ".join(describe_obstacles(preview, with_guests=True)))
         self._await_transfers([machine])
         if preview["pauses_HA"]:
-            self._retry(partial(pause_ha, INSTALL_TIMEOUT_S + self._job.reboot_timeout_s))
+            self._retry(self._pause_for_reboot)
             return
         self._retry(resume_ha)
         leaders = (x.address for x in self._retry(fetch_machines) if x.state == LEADER_STATE)
@@ -249,17 +252,29 @@ class RollingPatch(RollingUpdate):
                 transfer_leadership(client, self._progress.notify)
                 raise Interrupted(f"the new leader's machine reboots {machine.name}")
 
+    def _pause_for_reboot(self, client: PoolClient) -> None:
+        seconds = INSTALL_TIMEOUT_S + self._job.reboot_timeout_s
+        pause_ha(seconds, client, slack_s=PAUSE_RENEWAL_INTERVAL_S)
+
     def _stop_host(self, machine: Machine) -> None:
         """Start or follow the task that empties the host and orders its reboot.
 
         An interruption does not cancel the task, because this machine's own reboot is one.
         """
         self._progress.notify(f"{machine.name}: evacuating for a reboot", Notice.RESULT)
+        needs_pause = self._retry(partial(self._preview, machine))["pauses_HA"]
+
+        def renew_pause(*_progress: object, **_remark: object) -> None:
+            """Copying disks can take hours, and the reboot follows without another call."""
+            if needs_pause:
+                with suppress(ClientError):
+                    self._pause_for_reboot(client)
+
         try:
             with open_client(self._target) as client:
                 task = self._begin_evacuation(client, machine)
                 with suppress(NotFound):  # The previous leader's machine has read its result.
-                    wait_for_task(client, task, lambda _share, _remark="": None)
+                    wait_for_task(client, task, renew_pause)
         except ApiError as error:
             if not is_leader_unavailable(error):
                 self._recover_after_failure([machine])

@@ -15,7 +15,7 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.jobs import PatchJob
-from shared.xenapi.patching import INSTALL_STEPS, PatchResponse
+from shared.xenapi.patching import INSTALL_STEPS, REBOOT_TIMEOUT_S_DEFAULT, PatchResponse
 from tests.e2e.maintenance import plan_of
 from tests.support.facts import POOL, a_pool, condition_began, host_described, host_ref, host_uuid
 from tests.support.jobs import end_first_job, queued_jobs
@@ -45,6 +45,7 @@ class Machines:
         problems: the problem with which a machine responds, by its number and the step's name.
         lost: the machine that does not return from its reboot.
         after_reboot: is called when a machine has returned.
+        masters: the number of masters that the pool's core knows of.
         calls_left: the number of calls after which the job's process dies.
     """
 
@@ -56,6 +57,7 @@ class Machines:
     lost: int = 0
     after_reboot: Callable[[], object] = lambda: None
     log_state: str = "complete"
+    masters: int = 3
     calls_left: float = float("inf")
     responses: dict[int, PatchResponse] = field(default_factory=dict)
 
@@ -130,7 +132,7 @@ class Machines:
             self.send_report(number)
 
     def _reboot(self, number: int) -> str:
-        assert self.example.pool.record.is_ha_active, "three masters need no pause"
+        assert self.example.pool.record.is_ha_active == (self.masters == 3), "three need no pause"
         self.steps.append(f"reboot {number}")
         self.example.and_given(ev.HostDisabled(host=host_ref(number), until_boot=True))
         if number != self.lost:
@@ -141,13 +143,13 @@ class Machines:
         return "task"
 
 
-def new_machines(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
+def new_machines(directory: Path, monkeypatch: pytest.MonkeyPatch, *, masters: int = 3) -> Machines:
     directory.mkdir(exist_ok=True)
     store = plan_of(directory, [f"10.0.0.{number}" for number in NUMBERS])
     members = [replace(x, uuid=host_uuid(n)) for n, x in enumerate(store.read().members, 1)]
     store.change(lambda plan: replace(plan, machines=members, leading=[x.name for x in members]))
-    example = with_machines(given(*a_pool(3), ev.HaEnabled(pool=POOL)))
-    machines = Machines(example, store)
+    example = with_machines(given(*a_pool(3), ev.HaEnabled(pool=POOL)), masters=masters)
+    machines = Machines(example, store, masters=masters)
     for number in NUMBERS:
         machines.boot(number, "first")
         example.after(10)
@@ -176,6 +178,10 @@ def assert_in_service(machines: Machines) -> None:
     assert pool.record.is_ha_active
     assert all(host.enabled and not host.other_config for host in pool.hosts.values())
     assert not machines.store.read().installation.machines
+
+
+def paused_s(machines: Machines) -> float:
+    return (machines.example.pool.record.ha_paused_until - EPOCH).total_seconds() - time.time()
 
 
 def test_a_host_that_needs_no_reboot_is_not_evacuated(machines: Machines) -> None:
@@ -250,6 +256,57 @@ def test_no_second_machine_is_touched_while_the_pool_is_unhealthy(
     assert machines.steps == ALL_STEPS[:2]
 
 
+def test_the_pause_for_a_masters_reboot_outlasts_a_slow_evacuation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines, remaining_s = new_machines(tmp_path, monkeypatch, masters=2), list[float]()
+
+    def copy_disks(_client: object, _task: str, meter: Callable[[float], None]) -> None:
+        for _ in range(8):
+            machines.example.after(500)
+            meter(0.5)
+        remaining_s.append(paused_s(machines))
+        raise Killed
+
+    monkeypatch.setattr(pool_patch, "wait_for_task", copy_disks)
+    with suppress(Killed):
+        machines.run()
+    assert remaining_s[0] > REBOOT_TIMEOUT_S_DEFAULT
+
+
+def interrupt_installation(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Kill the job while the first machine installs."""
+    send_report = machines.send_report
+
+    def report_or_die(_machines: Machines, number: int) -> None:
+        if machines.steps:
+            machines.calls_left = 0
+            raise Killed
+        send_report(number)
+
+    with monkeypatch.context() as patch, suppress(Killed):
+        patch.setattr(Machines, "send_report", report_or_die)
+        machines.run()
+    machines.calls_left = float("inf")
+
+
+def test_the_next_job_extends_the_pause_for_the_installation_that_it_awaits(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interrupt_installation(machines, monkeypatch)
+    machines.example.after(1_500)
+    remaining_s = []
+
+    def await_previous(_installer: object) -> None:
+        remaining_s.append(paused_s(machines))
+        raise Interrupted("the leader has changed")
+
+    monkeypatch.setattr(pool_update.Installer, "await_previous_request", await_previous)
+    with pytest.raises(Interrupted):
+        machines.run()
+    assert remaining_s[0] > rolling_update.INSTALL_TIMEOUT_S - 60
+
+
 @pytest.mark.parametrize("seconds", [600, 7_200])
 def test_a_users_pause_of_ha_is_neither_ended_nor_extended(
     machines: Machines, seconds: int
@@ -257,8 +314,7 @@ def test_a_users_pause_of_ha_is_neither_ended_nor_extended(
     record = machines.example.when_called("pool.pause_ha", seconds).then_apply().pool.record
     client: Any = machines
     ha_pause.pause_ha(1_800, client)
-    paused_s = (machines.example.pool.record.ha_paused_until - EPOCH).total_seconds() - time.time()
-    assert paused_s >= 1_800
+    assert paused_s(machines) >= 1_800
     ha_pause.resume_ha(client)
     change = machines.example.pool.record.ha_paused_until - record.ha_paused_until
     assert abs(change.total_seconds()) <= 30
