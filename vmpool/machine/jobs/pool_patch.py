@@ -15,8 +15,8 @@ See docs/design/installation.md#patches.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -129,15 +129,21 @@ class RollingPatch(RollingUpdate):
     def _take_over(self, await_previous: Callable[[], None]) -> None:
         # The wait for an installation begins anew, so its pause must too.
         self._retry(partial(extend_pause, INSTALL_TIMEOUT_S))
-        await_previous()
+        with self._resuming_ha_on_failure():
+            await_previous()
 
     def _update_all(self) -> None:
-        try:
+        with self._resuming_ha_on_failure():
             if self._boot_id:
                 self._finish_interrupted_reboot()
             self._prepare()
             while machine := self._retry(self._next_machine):
                 self._patch(machine)
+
+    @contextmanager
+    def _resuming_ha_on_failure(self) -> Iterator[None]:
+        try:
+            yield
         except ClientError as error:
             # After an interruption, this machine may be shutting down, and the pause must last.
             is_final = not (isinstance(error, Interrupted) or is_leader_unavailable(error))

@@ -307,6 +307,18 @@ def test_the_next_job_extends_the_pause_for_the_installation_that_it_awaits(
     assert remaining_s[0] > rolling_update.INSTALL_TIMEOUT_S - 60
 
 
+def test_ha_resumes_if_the_next_job_stops_after_that_installation(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interrupt_installation(machines, monkeypatch)
+    machines.send_report(2)
+    machines.log_state = "behind"
+    with pytest.raises(OperationError, match="log store"):
+        machines.run()
+    assert machines.steps == ["install 2"]
+    assert_in_service(machines)
+
+
 @pytest.mark.parametrize("seconds", [600, 7_200])
 def test_a_users_pause_of_ha_is_neither_ended_nor_extended(
     machines: Machines, seconds: int
