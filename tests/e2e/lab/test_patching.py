@@ -128,7 +128,8 @@ def test_a_failed_package_and_a_lost_machine_stop_the_run_until_it_is_resumed(
     assert pool.versions(BOOT_PART) == versions
     assert "POOL_PATCH_STOPPED" in pool.active_alerts()
 
-    assert failed.is_off
+    # This also reaps the container's process, which `boot` would drop with a ResourceWarning.
+    until(lambda: failed.is_off, what="the machine has shut down")
     failed.boot()
     pool.reboots.append(failed.name)
     pool.start_run()
