@@ -15,12 +15,14 @@ See docs/design/installation.md#patches.
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from host_agent.core.control.conditions import ROUND_INTERVAL_S, ROUNDS_TO_CHANGE
 from pool_master.core.hosts.update_order import LEADER_STATE, Machine
 from shared.process.periodic_jobs import periodic
 from shared.xenapi.jobs import PatchJob
@@ -54,6 +56,8 @@ from vmpool.machine.joining.plan_store import PlanStore
 # A host learns of a request within a minute, and may then wait for a lock and for its sources.
 CHECK_TIMEOUT_S: Final = 420.0
 PAUSE_RENEWAL_INTERVAL_S: Final = 600.0
+# An agent reports a broken bridge, SR or hypervisor only after this time.
+FAULT_DETECTION_S: Final = ROUND_INTERVAL_S * (ROUNDS_TO_CHANGE + 2)
 
 
 def run_patch(target: Target, job: PatchJob, store: PlanStore) -> None:
@@ -203,6 +207,9 @@ class RollingPatch(RollingUpdate):
         if status["reboot_reasons"] and self._boot_id in {"", status["boot_id"]}:
             self._record(self._current, status["boot_id"])
             self._reboot(machine)
+        if machine.host:
+            self._progress.notify(f"{machine.name}: watching for faults")
+            time.sleep(FAULT_DETECTION_S)
         self._retry(self._assert_machines_work)
         self._retry(resume_ha)
         self._return_guests(machine)

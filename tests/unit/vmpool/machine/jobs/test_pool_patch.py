@@ -10,6 +10,7 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from host_agent.core.control.conditions import ROUND_INTERVAL_S, ROUNDS_TO_CHANGE
 from pool_master.core.log import events as ev
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH
@@ -158,6 +159,7 @@ def new_machines(directory: Path, monkeypatch: pytest.MonkeyPatch, *, masters: i
     for module in (pool_patch, pool_update, rolling_update, retry):
         monkeypatch.setattr(module, "open_client", lambda _target: nullcontext(machines))
     monkeypatch.setattr(time, "time", lambda: example.now_us / 1e6)
+    monkeypatch.setattr(time, "sleep", example.after)
     monkeypatch.setattr(rolling_update, "storage_tasks_on", lambda *_: "")
     monkeypatch.setattr(pool_patch, "wait_for_task", lambda *_: None)
     monkeypatch.setattr(pool_update, "POLL_INTERVAL_S", 0.0)
@@ -254,6 +256,21 @@ def test_no_second_machine_is_touched_while_the_pool_is_unhealthy(
     with pytest.raises(OperationError, match=fault):
         machines.run()
     assert machines.steps == ALL_STEPS[:2]
+
+
+def test_a_fault_that_the_agent_reports_after_half_a_minute_stops_the_run(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sleep(seconds: float) -> None:
+        if seconds > ROUND_INTERVAL_S * ROUNDS_TO_CHANGE:
+            assert not machines.example.pool.record.is_ha_active
+            machines.example.and_given(condition_began(host_ref(2)))
+
+    machines.requests_reboot = False
+    monkeypatch.setattr(time, "sleep", sleep)
+    with pytest.raises(OperationError, match="on host-2"):
+        machines.run()
+    assert machines.steps == ["install 2"]
 
 
 def test_the_pause_for_a_masters_reboot_outlasts_a_slow_evacuation(
