@@ -1,6 +1,7 @@
 """Security groups and private networks in the CLI and the web UI, on simulated hosts."""
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -54,6 +55,17 @@ def test_the_commands_of_the_guides_filter_a_guest_that_migrates_in_a_private_ne
     run("security-group set-default backend web")
     assert json_output(pool, "security-group", "show", "web")["networks"] == ["backend"]
     run("pool set nic-connections=50000")
+
+
+def test_an_ova_says_that_it_disconnects_a_filtered_nic(
+    pool: RunningPool, xenapi: Any, make_vm: MakeVm, tmp_path: Path
+) -> None:
+    vmpool(pool, "security-group", "create", "web")
+    vif = {"device": "0", "network": xenapi.network.get_all()[0], "security_groups": ["web"]}
+    xenapi.VIF.create(vif | {"VM": make_vm("shop")})
+    done = vmpool(pool, "vm", "export", "shop", str(ova := tmp_path / "shop.ova"))
+    assert "does not include security groups" in done.stdout + done.stderr
+    assert b"AutomaticAllocation>false<" in ova.read_bytes()
 
 
 @needs_browser

@@ -36,6 +36,7 @@ from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.operations import back_up, back_up_each
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.restore.verify import remove_job_objects
+from vmpool.backup.restore.vm import restore
 from vmpool.backup.store import directory as store_module
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
@@ -344,6 +345,23 @@ def test_a_change_of_the_master_after_a_backup_neither_repeats_it_nor_makes_it_a
     back_up_each(attempts, store, {vm: client.call("VM.get_record", vm)}, tell)
 
     assert (store.backups() * 2, attempts.failed) == (told, [])
+
+
+def test_only_the_copy_for_a_boot_test_has_no_security_groups(
+    client: PoolClient, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    store, progress = Store(tmp_path / "backups"), BackgroundProgress()
+    store.initialize()
+    group, (vif,) = xenapi.security_group.create({"name_label": "kept"}), xenapi.VM.get_VIFs(vm)
+    xenapi.VIF.set_security_groups(vif, ["kept"])
+    backup, groups = back_up(client, progress, vm, store), []
+    for purpose in (JobPurpose.RESTORE, JobPurpose.BOOT_TEST):
+        copy = restore(client, progress, store, backup, job=(job := OwningJob(purpose, "groups")))
+        groups += map(xenapi.VIF.get_security_groups, xenapi.VM.get_VIFs(copy))
+        remove_job_objects(client, job)
+    xenapi.VIF.set_security_groups(vif, [])
+    xenapi.security_group.destroy(group)
+    assert groups == [["kept"], []]
 
 
 def test_a_backup_waits_while_another_schedule_takes_its_snapshot(

@@ -129,9 +129,6 @@ def restore(
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         empty = _create_excluded_disks(client, backup, rollback, name=name, sr=sr, job=job)
         records = _build_import_records(backup, name, network=network, disks=disks, more=empty)
-        if job and network:  # In a test's isolated network, groups would only block the probe.
-            for vif in records[2]:
-                vif.pop("security_groups", None)
         vm = _import_record(client, records, "" if keeps_identity else backup.pool_uuid, job=job)
         rollback.append(partial(_destroy_incomplete_vm, client, vm))
         if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
@@ -149,7 +146,7 @@ def _complete_vm(
 ) -> None:
     """Take the steps of a restore that follow the creation of the VM."""
     if any(vif.get("security_groups") for vif in backup.vifs) and not all(
-        "security_groups" in client.call("VIF.get_record", x) for x in api(client).VM.get_VIFs(vm)
+        "security_groups" in api(client).VIF.get_record(x) for x in api(client).VM.get_VIFs(vm)
     ):
         is_disconnected = True
         text = "restored with its NICs disconnected: update the pool, which has no security groups"
@@ -308,6 +305,10 @@ def _import_record(
     """
     pool = pool or pool_uuid(client)
     mode = _IMPORT_MODES[job.purpose] if job else "restore"
+    if job and job.purpose is JobPurpose.BOOT_TEST:
+        # In its isolated network, security groups would only block the probe.
+        for vif in records[2]:
+            vif.pop("security_groups", None)
     return api(client).VM.import_record(*records, pool, mode, job.id if job else "")
 
 

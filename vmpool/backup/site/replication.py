@@ -444,7 +444,7 @@ class SiteReplicator:
             # Each pool decides on its own exemptions from the frame filter.
             missing_vifs[vif["device"]].pop("frame_filter_exempt", None)
             if not vif.get("security_groups"):
-                there = self.remote.call("network.get_record", network)
+                there = api(self.remote).network.get_record(network)
                 defaults = there.get("default_security_groups", [])
                 missing_vifs[vif["device"]]["security_groups"] = defaults
                 if defaults and vif.get("trunks"):
