@@ -356,7 +356,13 @@ def test_only_the_copy_for_a_boot_test_has_no_security_groups(
     xenapi.VIF.set_security_groups(vif, ["kept"])
     backup, groups = back_up(client, progress, vm, store), []
     for purpose in (JobPurpose.RESTORE, JobPurpose.BOOT_TEST):
-        copy = restore(client, progress, store, backup, job=(job := OwningJob(purpose, "groups")))
+        copy = restore(
+            client,
+            progress,
+            store,
+            backup,
+            job=(job := OwningJob(purpose, derive("groups", "job"))),
+        )
         groups += map(xenapi.VIF.get_security_groups, xenapi.VM.get_VIFs(copy))
         remove_job_objects(client, job)
     xenapi.VIF.set_security_groups(vif, [])
