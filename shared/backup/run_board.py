@@ -193,19 +193,25 @@ class RunBoard:
         has_store = coordinator is not None and worker.store == coordinator.store != ""
         return has_store and now - worker.seen_at <= PRESENCE_TIMEOUT_S
 
+    def _is_full(self, worker: _Worker) -> bool:
+        limit = self._limits.machine
+        return limit > 0 and (worker.load >= limit or len(worker.vms) >= 2 * limit)
+
     def _next_vm(self, worker: _Worker, now: float) -> str | None:
-        running, limit = self._running(), self._limits.machine
-        if limit and (worker.load >= limit or len(worker.vms) >= 2 * limit):
+        if self._is_full(worker):
             return None
         return self._queue.pop(
             self._limits,
-            {vm: state.is_stalled for vm, state in running.items()},
+            {vm: state.is_stalled for vm, state in self._running().items()},
             local=self._is_coordinator(worker),
             shared=self._has_turn(worker, now),
         )
 
     def _has_turn(self, worker: _Worker, now: float) -> bool:
-        """Return whether a worker may take a shared VM: no other machine has fewer."""
+        """Return whether a worker may take a shared VM: no other machine with room has fewer.
+
+        Stalled VMs count, or a machine on which all transfers hang would get every next VM.
+        """
         plan, present = self._plan, [x for x in self._workers.values() if self._is_present(x, now)]
         assistants = [x for x in present if not self._is_coordinator(x)]
         is_early = now - self._posted_at < JOIN_TIMEOUT_S and len(assistants) < plan.masters - 1
@@ -217,7 +223,8 @@ class RunBoard:
         places = min(store, len(plan.hosts), host * self._queue.host_count)
         if is_early and worker.load * (plan.masters - plan.is_tiebreaker) >= places:
             return False
-        return all(worker.load <= x.load for x in (assistants if plan.is_tiebreaker else present))
+        others = assistants if plan.is_tiebreaker else present
+        return all(len(worker.vms) <= len(x.vms) or self._is_full(x) for x in others)
 
     def _orders(self, worker: _Worker) -> Orders:
         hosts = self._plan.hosts

@@ -3,6 +3,7 @@
 from collections import Counter
 from typing import Any, Final
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -96,6 +97,23 @@ def test_no_master_exceeds_its_own_limit() -> None:
     run = Run(1, masters=3)
     run.now, run.limits = JOIN_TIMEOUT_S, Limits(store=8, host=2, machine=2)
     assert run.loads() == [2, 2, 2]
+
+
+@pytest.mark.parametrize(("machine", "each"), [(0, 4), (2, 2)])
+def test_a_master_whose_transfers_hang_takes_no_place_from_the_others(
+    machine: int, each: int
+) -> None:
+    run = Run(1, masters=3)
+    run.now = JOIN_TIMEOUT_S
+    run.loads()
+    run.limits = Limits(store=8, host=9, machine=machine)
+    for _ in range(3):
+        run.loads()
+        run.stall()
+        for worker in (SECOND, THIRD):
+            run.report(LEADER)
+            run.end(worker)
+    assert run.loads()[1:] == [each, each]
 
 
 def test_the_coordinator_takes_all_places_if_no_master_with_its_store_joins() -> None:
