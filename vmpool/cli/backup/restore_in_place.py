@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -47,6 +47,8 @@ class InPlaceRestore:
     sr: str
     is_confirmed: bool
     is_hard_shutdown: bool
+    # The names of the disks that were selected by name, by the reference of their VDI.
+    _named: dict[str, str] = field(default_factory=dict)
 
     def run(self, vm: str, source: BackupTarget | None, schedule: str, restore_point: str) -> None:
         """Restore the VM with this name or UUID from `source`, or else from a pool's schedule."""
@@ -94,10 +96,22 @@ class InPlaceRestore:
             return
         vbds, name_of = disk_vbds(self.client, vm), api(self.client).VDI.get_name_label
         for index, text in enumerate(self.devices):
-            named = [x["userdevice"] for x in vbds if name_of(x["VDI"]) == text]
-            if not text.isdecimal() and len(named) != 1:
+            if text.isdecimal():
+                continue
+            if len(named := [x for x in vbds if name_of(x["VDI"]) == text]) != 1:
                 raise NotFound(f"the VM has {len(named)} disks named {text!r}: use a device number")
-            self.devices[index] = text if text.isdecimal() else named[0]
+            self.devices[index], self._named[named[0]["VDI"]] = named[0]["userdevice"], text
+
+    def _assert_named_disks(self, staging: str) -> None:
+        """Refuse a restore in which a name's current device number has selected another disk."""
+        vms = api(self.client).VM
+        replaced = vms.get_staged_restore(staging)["replaces"].split(",")
+        for name in (name for vdi, name in self._named.items() if vdi not in replaced):
+            raise OperationError(
+                f"nothing was restored, because the backup has the disk {name!r} under another device"
+                " number, or not at all. Select the disk by its number in the backup, and discard "
+                f"this transfer with `vmpool vm destroy {vms.get_uuid(staging)} --disks`"
+            )
 
     def _run(self, vm: str, point: str, preview: list[StringMap], stage: Callable[[], str]) -> None:
         """Confirm the restore, `stage` it unless an earlier run has, and complete it."""
@@ -117,6 +131,7 @@ class InPlaceRestore:
                 staging = stage()
             except Interrupted as error:
                 raise Interrupted(f"{error}. {resume}") from None
+        self._assert_named_disks(staging)
         current = vms.preview_complete_restore(staging)
         if unseen := [x for x in current if x["id"] not in {"", *seen}]:
             try:

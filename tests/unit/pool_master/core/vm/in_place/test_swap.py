@@ -1,8 +1,10 @@
 """A restore in place changes only the chosen disks, all of them or none, and leaves nothing (I64)."""
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import timedelta
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import Any, Final, cast
 
 import pytest
 
@@ -24,6 +26,9 @@ from shared.protocol.messages import CommandFailed
 from shared.xenapi.refs import NULL, VdiRef, VmRef
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import Teams, two_teams
+from vmpool.cli.backup import restore_in_place
+from vmpool.client.errors import OperationError
+from vmpool.client.output.render import Terminal
 from vmpool.simulator.clients.client import NEW_VM, Refused
 
 POINT: Final = "2026-12-24T02-00-00Z"
@@ -61,11 +66,11 @@ def back_up(teams: Teams) -> list[dict[str, str]]:
     ]
 
 
-def stage(teams: Teams, backup: list[dict[str, str]], *, has_tpm: bool = False) -> str:
+def stage(teams: Teams, backup: list[dict[str, str]], *devices: str, has_tpm: bool = False) -> str:
     """Do the work of the job for an empty backup, and return the staging VM."""
     call = teams.pool.call
     job = call("task.get_uuid", task := call("task.create", "restore", ""))
-    plan = [x for x in call("VM.plan_restore", teams.web, backup) if "SR" in x]
+    plan = [x for x in call("VM.plan_restore", teams.web, backup, [*devices]) if "SR" in x]
     vbds = [
         {
             **NEW_DRIVE,
@@ -76,7 +81,8 @@ def stage(teams: Teams, backup: list[dict[str, str]], *, has_tpm: bool = False) 
         for x in plan
     ]
     replaces = [x["replaces"] for x in plan]
-    ref: str = call("VM.stage_restore", teams.web, job, POINT, [], vbds, replaces, {}, has_tpm)
+    request = teams.web, job, POINT, [*devices]
+    ref: str = call("VM.stage_restore", *request, vbds, replaces, {}, has_tpm)
     for tpm in teams.pool.record("VM", ref)["VTPMs"]:
         call("VTPM.set_contents", tpm, "b2xk")
     call("task.destroy", task)
@@ -122,6 +128,29 @@ def test_a_disk_is_recognized_after_a_revert_but_not_by_its_device_number(teams:
     add_disk(teams, "1")
     with pytest.raises(Refused, match="a later disk"):
         call("VM.plan_restore", teams.web, backup)
+
+
+@pytest.mark.parametrize("is_renumbered", [False, True])
+def test_the_name_of_a_disk_never_selects_another_disk(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch, *, is_renumbered: bool
+) -> None:
+    call, data, logs = teams.pool.call, add_disk(teams, "1"), add_disk(teams, "2")
+    call("VDI.set_name_label", data, "data")
+    backup, image = back_up(teams), images(teams)["2"]
+    for disk, device in ((logs, "3"), (data, "2")) if is_renumbered else ():
+        call("VBD.set_userdevice", *call("VDI.get_VBDs", disk), device)
+
+    def run_task(_client: Any, _terminal: Any, *request: Any, label: str) -> SimpleNamespace:
+        return SimpleNamespace(value=call(*request))
+
+    monkeypatch.setattr(restore_in_place, "run_task", run_task)
+    command = restore_in_place.InPlaceRestore(
+        cast("Any", teams.pool), Terminal(), ["data"], "", is_confirmed=True, is_hard_shutdown=False
+    )
+    command._resolve_disks(teams.web)
+    with pytest.raises(OperationError, match="another device") if is_renumbered else nullcontext():
+        command._run(teams.web, POINT, [], lambda: stage(teams, backup, *command.devices))
+    assert teams.pool.record("VDI", logs)["location"] == image
 
 
 @pytest.mark.parametrize("change", ["run", "still running", "share", "detach"])
