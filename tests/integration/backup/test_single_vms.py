@@ -3,6 +3,7 @@
 import shutil
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, BinaryIO, Final, cast
@@ -18,12 +19,15 @@ from tests.support.backup_store import BackedUpVm
 from tests.support.example_client import client_of
 from tests.support.facts import POOL, a_pool
 from tests.support.spec import Example, given
+from vmpool.backup.jobs import scheduled_prune
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.scheduled_prune import VmPruner, foreign_names
 from vmpool.backup.store import file_io
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.listing import Listing
 from vmpool.backup.store.ownership import Owner
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.cli.backup.command import app
 from vmpool.cli.backup.store_access import read_store
 from vmpool.client.errors import NotFound
@@ -147,3 +151,27 @@ def test_the_prune_of_one_vm_follows_an_edit_of_the_schedule_during_the_run(
         example.when_called("pool.set_backup_schedule", POOL, RETENTION | edit).then_apply()
         pruner.prune(records, DB)
     assert len(store.backups(DB)) == remaining
+
+
+@pytest.mark.parametrize(
+    ("job", "is_pruned"),
+    [
+        ({"action": "restore"}, False),
+        ({"action": "stage"}, False),
+        ({"action": "scrub", "vms": f"{DB},{WEB}"}, False),
+        ({"action": "scrub", "vms": f"{WEB},{DB}"}, True),
+        ({"action": "restore", "schedule": "other"}, True),
+        ({"action": "run"}, True),
+    ],
+)
+def test_an_assistant_prunes_no_vm_on_s3_that_the_leaders_machine_reads(
+    records: PoolRecords, monkeypatch: pytest.MonkeyPatch, job: dict[str, Any], *, is_pruned: bool
+) -> None:
+    queue = [BackupTargetJob(id="", name="", lane="", **cast("Any", {"vms": DB} | job))]
+    store, pruned = S3Store(records.target.name, Path(records.target.name)), list[str]()
+    monkeypatch.setattr(scheduled_prune, "list_jobs", lambda _client: queue)
+    monkeypatch.setattr(store, "listing", lambda _vm: Listing())
+    monkeypatch.setattr(store, "remove", lambda *_, vm: pruned.append(vm))
+    pruner = VmPruner(store, store.name, None, {DB: set()}, is_assistant=True)
+    pruner.prune(replace(records, target=store), DB)
+    assert pruned == [DB] * is_pruned

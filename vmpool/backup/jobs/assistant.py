@@ -85,5 +85,6 @@ def _back_up_vm(run: BackupRun, ref: str, on_progress: OnProgress) -> bool:
         if isinstance(store, Store) and (lock := stack.enter_context(store.join_prune(run.job.id))):
             run = replace(run, pruner=VmPruner(store, run.job.target, lock, foreign))
         elif isinstance(store, S3Store) and run.job.is_scheduled:
-            run = replace(run, pruner=VmPruner(store, run.job.target, None, foreign))
+            pruner = VmPruner(store, run.job.target, None, foreign, is_assistant=True)
+            run = replace(run, pruner=pruner)
         return run.back_up_vm(client, (ref, record), on_progress)

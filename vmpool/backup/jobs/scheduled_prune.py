@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from shared.backup.retention import Retention, retention_of
+from shared.xenapi.jobs import BackupTargetJob
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import TargetBusy
 from vmpool.backup.jobs.pool_records import PoolRecords, report_prune
@@ -19,9 +20,11 @@ from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.view import StoreView
 from vmpool.client.api import api
 from vmpool.client.errors import OperationError, wrap_os_error
+from vmpool.client.job_queue import list_jobs
 
 # How long a busy target may delay the deletion of an expired backup without an alert.
 PRUNE_DELAY_MAX: Final = timedelta(days=2)
+_READING_ACTIONS: Final = ("restore", "stage", "verify", "list", "download", "scrub")
 
 
 def prune_store(records: PoolRecords, schedule: Mapping[str, str]) -> None:
@@ -90,6 +93,8 @@ class VmPruner:
             VM do not always show who owns them (see `foreign_items`).
         read_back: The VMs on S3 whose prune may download a backup to verify it. The limit for that
             applies to the whole run, so other VMs without a verified backup lose none.
+        is_assistant: The pool's other jobs run on another machine, where the local locks of a store
+            on S3 do not apply.
     """
 
     store: Store | S3Store
@@ -97,6 +102,7 @@ class VmPruner:
     lock: PruneLock | None
     foreign: dict[str, set[str]]
     read_back: frozenset[str] = frozenset()
+    is_assistant: bool = False
 
     @property
     def local_vms(self) -> set[str]:
@@ -128,6 +134,8 @@ class VmPruner:
         def remove(expired: list[Item]) -> None:
             if isinstance(store, Store):
                 store.remove(expired, view.reader, vm=vm, lock=self.lock)
+            elif self.is_assistant and _is_read_by_a_job(records, vm):
+                raise TargetBusy(f"backups of {vm} in {store.name} are being read")
             else:
                 store.remove(expired, view.reader, vm=vm)
 
@@ -140,6 +148,15 @@ class VmPruner:
             return bool(is_safe) and store.repository_of(item) is not store.shared
 
         _prune(records, view.restricted_to(own), retention, remove, vm=vm, select=select)
+
+
+def _is_read_by_a_job(records: PoolRecords, vm: str) -> bool:
+    """Return whether a queued job of the schedule reads the VM. A scrub reads its first VM."""
+    return any(
+        (job.schedule, job.vms.partition(",")[0]) == (records.schedule, vm)
+        for job in list_jobs(records.client)
+        if isinstance(job, BackupTargetJob) and job.action in _READING_ACTIONS
+    )
 
 
 def _prune(
