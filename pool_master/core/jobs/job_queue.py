@@ -12,7 +12,7 @@ fail when its job ends or leaves the queue.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, assert_never
@@ -25,7 +25,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.backup_events import BackupTargetScanned
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.ejection import fail_ejection
-from pool_master.core.maintenance.patch_run import end_patch, patch_job
+from pool_master.core.maintenance.patch_run import end_patch, patch_job, patch_job_id
 from pool_master.core.maintenance.rolling_update import end_update
 from pool_master.core.protection.backup.concurrency import (
     host_concurrency,
@@ -288,13 +288,20 @@ def _removal_jobs(pool: Pool) -> QueueEntries:
         yield job, 1
 
 
+def update_job_id(update: Mapping[str, str]) -> str:
+    """Return the ID of the job for a value of the pool's `software_update`."""
+    if "patch" in update:
+        return patch_job_id(update)
+    return derive(update["packages"], _UPDATE_PURPOSE.format(update.get("version")))
+
+
 def _update_jobs(pool: Pool) -> QueueEntries:
     if patch := patch_job(pool.record):
         yield patch, 1
     elif pool.record.is_updating:
         update = pool.record.software_update
         job = UpdateJob(
-            id=derive(update["packages"], _UPDATE_PURPOSE.format(update["version"])),
+            id=update_job_id(update),
             name=f"Update to {update['version']}",
             lane="machines",
             note=update.get("step", ""),

@@ -6,6 +6,7 @@ leader's machine (`vmpool/machine/jobs/pool_patch.py`). No parameter reaches apt
 See docs/design/installation.md#patches.
 """
 
+from collections.abc import Mapping
 from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
@@ -118,7 +119,7 @@ def patch_job(record: PoolRecord) -> PatchJob | None:
     if "patch" not in run or run.get("error"):
         return None
     return PatchJob(
-        id=run["packages"].removeprefix("patch="),
+        id=patch_job_id(run),
         name="Check for package updates" if record.is_checking_packages else "Patch run",
         lane="machines",
         note=run.get("step", ""),
@@ -133,6 +134,11 @@ def patch_job(record: PoolRecord) -> PatchJob | None:
         machine=run.get("machine", ""),
         boot_id=run.get("boot_id", ""),
     )
+
+
+def patch_job_id(run: Mapping[str, str]) -> str:
+    """Return the ID of the job for a patch run or a check."""
+    return run["packages"].removeprefix("patch=")
 
 
 def end_patch(pool: Pool, context: Context, job: PatchJob, problem: str) -> list[ev.Event]:

@@ -48,6 +48,7 @@ from pool_master.shell.audit.records import (
     request_of,
     task_entry,
 )
+from pool_master.shell.audit.updates import Stage, update_action, update_of
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, actor_name, truncate
 from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import NULL
@@ -117,6 +118,8 @@ def _shared_action(
 ) -> Action | None:
     """Return the action of all events of a command; None if each is an action of its own."""
     actor, before = main.actor, command[0].sequence - 1
+    if run := update_action(command, catalog):
+        return run
     if actor.job and (job := catalog.get(f"job/{actor.job}", before, Action)):
         return job
     if actor.is_client and (installation := installation_action(command, main, catalog)):
@@ -227,14 +230,21 @@ def _classify_event(
         # A client's own calls fail visibly, even if they are steps. A job reports its own failure.
         is_own_failure = isinstance(event, ev.TaskFailed) and not task.is_job_step
         part = Part.RESULT if task.is_main or is_own_failure else Part.STEP
-    elif (isinstance(event, ev.VmCreated) and action.awaits_vm and recorded.actor.is_client) or (
-        action.copy and is_backup_result(event)
-    ):
+    elif _is_result_without_task(recorded, action):
         part = Part.RESULT
     elif isinstance(event, ev.MapKeySet) and continues:  # It replaces the key that was removed.
         part, previous = Part.RESULT, action.start - 1
     vms = catalog.vms_of(refs, sequence)
     return Classification(action, part, category, refs, vms, task, previous)
+
+
+def _is_result_without_task(recorded: ev.RecordedEvent, action: Action) -> bool:
+    """Return whether an event completes an installation, a user's backup or an update."""
+    event = recorded.event
+    if update := update_of(recorded):
+        return update.stage is Stage.RESULT and action.start != recorded.sequence
+    is_new_vm = isinstance(event, ev.VmCreated) and action.awaits_vm and recorded.actor.is_client
+    return is_new_vm or bool(action.copy and is_backup_result(event))
 
 
 def _is_change(recorded: ev.RecordedEvent, category: Category, action: Action) -> bool:

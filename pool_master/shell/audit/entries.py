@@ -23,11 +23,17 @@ from pool_master.core.log.codec import refs_of, without_secrets
 from pool_master.core.state.alert import AlertRaised
 from pool_master.shell.audit.actions import Classification
 from pool_master.shell.audit.catalog import Catalog, KnownObject, SettingEvent, shortened
-from pool_master.shell.audit.categories import Part, category_of, outcome_of
+from pool_master.shell.audit.categories import Part, category_of
 from pool_master.shell.audit.copies import BACKED_UP_ALERT
 from pool_master.shell.audit.defects import Defects
 from pool_master.shell.audit.headlines import COPY_INTRODUCTIONS, INTRODUCTIONS
 from pool_master.shell.audit.records import task_entry
+from pool_master.shell.audit.updates import (
+    describe_update,
+    hosts_of_run,
+    outcome_of_event,
+    update_of,
+)
 from pool_master.shell.log.event_descriptions import (
     ERROR_CHARACTERS_MAX,
     NameResolver,
@@ -108,6 +114,8 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
         facts["old"] = catalog.setting(event, found.previous)
         if event.field == "name_label" and (old := catalog.find(event.ref, found.previous)):
             objects[f"{event.ref}/old"] = old
+    if update_of(recorded):
+        facts["hosts"] = hosts_of_run(catalog, sequence)
     if recorded.actor.kind is ev.ActorKind.HOST and (
         host := catalog.find(catalog.ref_of(recorded.actor.name, sequence, "host"), sequence)
     ):
@@ -168,7 +176,7 @@ def full_entry(
     name_of = partial(_display_name, objects, is_visible)
     entry |= {
         "category": category_of(entry["type"]),
-        "outcome": outcome_of(entry["type"]),
+        "outcome": outcome_of_event(recorded),
         "message": "",
         "actor_name": actor_name(entry["actor"], lambda x: objects[x].name if x in objects else x),
         "initiator": entry["actor"],
@@ -267,6 +275,9 @@ def _sentence(recorded: ev.RecordedEvent, annotation: Annotation, name_of: NameR
     event, found = recorded.event, annotation.classification
     if text := _task_sentence(event, found, name_of):
         return text
+    if update := update_of(recorded):
+        old, hosts = annotation.facts["old"] or {}, annotation.facts["hosts"]
+        return " ".join(describe_update(update, old, hosts=hosts, name_of=name_of).split())
     detail = msgspec.to_builtins(without_secrets(event))
     if isinstance(event, SettingEvent):
         detail = shortened(detail) | annotation.facts

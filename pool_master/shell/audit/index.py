@@ -29,10 +29,11 @@ from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.hash_chain import hash_of
 from pool_master.shell.audit.actions import Classification, classify
 from pool_master.shell.audit.catalog import Catalog
-from pool_master.shell.audit.categories import Outcome, Part, outcome_of, search_categories
+from pool_master.shell.audit.categories import Outcome, Part, search_categories
 from pool_master.shell.audit.defects import Defects
 from pool_master.shell.audit.entries import Annotation, annotate, full_entry
 from pool_master.shell.audit.routine import MINOR_TYPES
+from pool_master.shell.audit.updates import outcome_of_event
 from pool_master.shell.audit.words import searchable_words
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
 from pool_master.shell.log.follower import decode_events
@@ -377,10 +378,10 @@ def _object_key(catalog: Catalog, ref: str, sequence: int) -> str:
 
 def _keys(recorded: RecordedEvent, found: Classification, catalog: Catalog) -> Iterator[str]:
     """Yield the keys under which `search` finds an event."""
-    event_type = type(recorded.event).__name__
+    event_type, outcome = type(recorded.event).__name__, outcome_of_event(recorded)
     for category in search_categories(found.category, event_type, recorded.cause):
         yield f"category/{category}"
-    yield f"outcome/{outcome_of(event_type)}"
+    yield f"outcome/{outcome}"
     yield f"action/{found.action.start}"
     if found.part is not Part.STEP:
         yield MAIN_KEY
@@ -393,7 +394,7 @@ def _keys(recorded: RecordedEvent, found: Classification, catalog: Catalog) -> I
     yield from filter(None, (_object_key(catalog, ref, recorded.sequence) for ref in found.refs))
     users = {found.action.initiator, recorded.actor.label}
     yield from (f"by/{user}" for user in users if user.startswith("user:"))
-    if not found.action.is_routine or outcome_of(event_type) in {Outcome.FAILURE, Outcome.DENIED}:
+    if not found.action.is_routine or outcome in {Outcome.FAILURE, Outcome.DENIED}:
         yield NOTABLE_KEY
     elif found.part is Part.START and event_type not in MINOR_TYPES:
         yield ROUTINE_KEY

@@ -11,10 +11,12 @@ _LEADER_CAUSES: Final = (
     *("replica", "disk chain merges", "working snapshots", "scheduled snapshots", "storage"),
     *("memory ballooning", "resolution of alerts", "old replicas of other pools' VMs"),
 )
-# Parts of the methods that job workers call for scheduled backups and site replication.
+# Parts of the methods that job workers call for scheduled backups, site replication and the daily
+# check for package updates.
 _WORKER_METHODS: Final = (
     "backup",
     "replica",
+    "_packages",
     "working_snapshot",
     "session.",
     "task.",

@@ -28,7 +28,10 @@ from shared.xenapi.wording import capitalized
 log = structlog.get_logger(__name__)
 
 # Any other sentence may begin with a name, whose case must not change.
-_LOWER_CASE_STARTS: Final = ("the ", "began ", "asked to ", "failed ", "exported ")
+_LOWER_CASE_STARTS: Final = (
+    *("the ", "began ", "asked to ", "failed ", "exported "),
+    *("patched ", "installed security ", "updated the pool "),
+)
 _REPLICATION: Final = "replication/"
 _STATUSES: Final[dict[str, str]] = {
     Outcome.SUCCESS: TaskStatus.SUCCESS,
