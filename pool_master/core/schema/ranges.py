@@ -26,6 +26,7 @@ CREATING_METHODS: Final = (
     "create",
     "create_for_job",
     "create_for_restore",
+    "create_private",
     "create_with_VLAN",
     "create_with_bond",
 )

@@ -90,3 +90,10 @@ def test_a_host_that_fails_its_test_of_the_kernel_keeps_its_tunnel() -> None:
 
 def test_no_host_probes_a_port_inside_it() -> None:
     assert probed_bridges(a_private_network()[0].pool, VM) == {}
+
+
+def test_its_mtu_has_the_range_of_any_network() -> None:
+    example, _ = a_private_network()
+    for mtu in (10, 70_000):
+        record = {"name_label": "odd", "MTU": mtu}
+        example.when_called("network.create_private", record).then_refused_with("INVALID_VALUE")
