@@ -22,7 +22,6 @@ MACHINES_LISTED_MAX: Final = 3
 _CURRENT: Final = "software update"
 # The catalog truncates the old value of `software_update`, and with it a long list of machines.
 _HOSTS: Final = "software update/hosts"
-_REQUESTS: Final = ("pool.patch", "pool.check_packages", "pool.set_software_update")
 
 
 class Stage(Enum):
@@ -49,10 +48,12 @@ def update_of(recorded: ev.RecordedEvent) -> Update | None:
     value, method = event.value, recorded.cause.removeprefix("Async.")
     if not isinstance(value, Mapping):
         return None
-    if method in _REQUESTS:
-        return Update(Stage.REQUEST if value else Stage.CANCELLATION, value)
-    is_step = method.startswith("pool.report_") or (value and "error" not in value)
-    return Update(Stage.STEP if is_step else Stage.RESULT, value)
+    if method.startswith("pool.report_"):
+        return Update(Stage.STEP, value)
+    if value:
+        return Update(Stage.RESULT if "error" in value else Stage.REQUEST, value)
+    # A user can also clear the field, for example as part of pool.apply_changes.
+    return Update(Stage.RESULT if method == "task.end_job" else Stage.CANCELLATION, value)
 
 
 def update_action(command: Sequence[ev.RecordedEvent], catalog: Catalog) -> Action | None:

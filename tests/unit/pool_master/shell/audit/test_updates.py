@@ -2,6 +2,10 @@
 
 import pytest
 
+from pool_master.core.log import events as ev
+from pool_master.shell.audit.actions import classify
+from pool_master.shell.audit.catalog import Catalog
+from tests.support.facts import HOST, POOL
 from tests.support.scopes import two_teams
 from tests.unit.pool_master.core.maintenance.patches import LIBRARY, encoded
 
@@ -77,3 +81,25 @@ def test_the_result_of_a_large_run_counts_all_its_machines(call):
     call("pool.patch")
     end_job(call)
     assert newest(call) == [("patched 30 machines", "success")]
+
+
+class LatestVersions(dict[str, tuple[int, bytes]]):
+    def get(self, key, _sequence):
+        return super().get(key)
+
+    def put(self, key, sequence, value):
+        self[key] = sequence, value
+
+
+@pytest.mark.parametrize(("job", "action"), [("7", 1), ("another", 2)])
+def test_only_the_calls_of_its_own_job_are_steps_of_a_run(job, action):
+    def classified(sequence, actor, cause, event):
+        fields = {"term": 1, "time_us": 0, "command_id": str(sequence), "cause": cause}
+        recorded = ev.RecordedEvent(sequence=sequence, actor=actor, event=event, **fields)
+        return classify([recorded], catalog)[0]
+
+    catalog, run = Catalog(LatestVersions()), {"patch": "install", "packages": "patch=7"}
+    request = ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value=run)
+    classified(1, ev.Actor(kind=ev.ActorKind.USER, name="root"), "pool.patch", request)
+    worker = ev.Actor(kind=ev.ActorKind.MACHINE, name="vmpool-machine", session=f"s/{job}")
+    assert classified(2, worker, "host.disable", ev.HostDisabled(host=HOST)).action.start == action
