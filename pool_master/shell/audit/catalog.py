@@ -282,7 +282,8 @@ class Catalog:
 
     def _rename(self, ref: str, name: str, sequence: int) -> None:
         if known := self.find(ref, sequence):
-            self.put(ref, sequence, replace(known, name=name[:TEXT_CHARACTERS_MAX] or known.uuid))
+            shown = name[:TEXT_CHARACTERS_MAX] if name.strip() else known.uuid
+            self.put(ref, sequence, replace(known, name=shown))
             self._learn_names(ref, sequence, name)
             if known.object_class == "SR":
                 self._learn_sr_name(ref, name[:TEXT_CHARACTERS_MAX], sequence)
@@ -376,4 +377,5 @@ def _initial_name(event: Any, config: Any, object_class: str) -> str:
         case "subject":
             return str(config.subject_identifier)
         case _:
-            return str(getattr(config, "name_label", "") or event.uuid)
+            name = str(getattr(config, "name_label", ""))
+            return name if name.strip() else str(event.uuid)

@@ -20,6 +20,7 @@ import msgspec
 from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.log import events as ev
 from pool_master.core.log.codec import refs_of, without_secrets
+from pool_master.core.log.network_events import VifMoved
 from pool_master.core.state.alert import AlertRaised
 from pool_master.shell.audit.actions import Classification
 from pool_master.shell.audit.catalog import Catalog, KnownObject, SettingEvent, shortened
@@ -50,6 +51,7 @@ MESSAGE_CHARACTERS_MAX: Final = 1_000
 # Names contain the references of other objects to this depth: a task's disk's snapshot's VM.
 NAME_DEPTH_MAX: Final = 4
 HIDDEN_NAME: Final = "a hidden or deleted object"
+_DEVICE_REMOVALS: Final = ("VdiDestroyed", "VdiForgotten", "VbdDestroyed", "VifDestroyed")
 _REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]{1,36}")
 # An SR's name can end with its host, which a sentence may name again.
 _REPEATED_HOST: Final = re.compile(r"( on \S{1,80})\1(?![\w.-])")
@@ -283,11 +285,24 @@ def _sentence(recorded: ev.RecordedEvent, annotation: Annotation, name_of: NameR
         detail = shortened(detail) | annotation.facts
         if f"{event.ref}/old" in annotation.objects:
             detail["ref"] = f"{event.ref}/old"
-    text = describe(type(event).__name__, msgspec.json.decode(msgspec.json.encode(detail)), name_of)
+    detail = msgspec.json.decode(msgspec.json.encode(detail))
+    text = describe(type(event).__name__, detail, _with_vm_of_nic(event, found, name_of))
     if isinstance(event, AlertRaised) and event.name == BACKED_UP_ALERT:
         return text.removeprefix("alert: ").removesuffix(".")
     introduction = INTRODUCTIONS.get(recorded.cause.removeprefix("Async."))
     if introduction and found.part is Part.START and found.vms:
         return f"{introduction.format(VM=name_of(_owner(found.vms, annotation.objects)))}: {text}"
-    is_of_disk = type(event).__name__ in {"VdiDestroyed", "VdiForgotten", "VbdDestroyed"}
-    return f"{text} (VM {name_of(found.vms[0])})" if is_of_disk and found.vms else text
+    is_removal = type(event).__name__ in _DEVICE_REMOVALS
+    return f"{text} (VM {name_of(found.vms[0])})" if is_removal and found.vms else text
+
+
+def _with_vm_of_nic(event: ev.Event, found: Classification, name_of: NameResolver) -> NameResolver:
+    """Return a resolver that adds the VM to the NIC that an event changes, as in "... 0 of web"."""
+    if isinstance(event, SettingEvent) and event.object_class == "VIF":
+        nic = event.ref
+    elif isinstance(event, VifMoved):
+        nic = event.vif
+    else:
+        return name_of
+    owner = f" of {name_of(found.vms[0])}" if found.vms else ""
+    return lambda ref: name_of(ref) + owner * (ref == nic)

@@ -53,6 +53,7 @@ METHOD_PHRASES: Final = {
     "VIF.reconfigure": "change|changed|{VIF} of {VM}",
     "VIF.uninstall": "remove|removed|{VIF} of {VM}",
     "VIF.set_disconnected": _FILTER.format("link state"),
+    "VIF.set_security_groups": _FILTER.format("security groups"),
     "VIF.set_locking_mode": _FILTER.format("locking mode"),
     **{
         f"VIF.{verb}_{field}": _FILTER.format(label)

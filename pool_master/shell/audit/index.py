@@ -40,7 +40,7 @@ from pool_master.shell.log.follower import decode_events
 
 # Raise this number whenever the same events would produce other rows. Otherwise `vmpool log verify`
 # reports the old rows as damage. tests/golden/replay.py detects such changes.
-INDEX_VERSION: Final = 8
+INDEX_VERSION: Final = 9
 SEQUENCE_MAX: Final = 2**62
 SEARCH_PAGE_EVENTS: Final = 2_000
 INDEX_FILE: Final = "audit.sqlite"

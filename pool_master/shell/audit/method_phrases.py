@@ -117,6 +117,7 @@ _TEMPLATES: Final = {
     "host.declare_dead": "declare|declared|{host} dead",
     "host.power_on": "power on|powered on|{host}",
     "host.syslog_reconfigure": "configure|configured|the syslog of {host}",
+    "network.create_private": "create|created|a private network",
     "pool.apply_changes": "change|changed|settings",
     "pool.check_packages": "check|checked|machines for package updates",
     "pool.eject": "remove|removed|{host} from the pool",

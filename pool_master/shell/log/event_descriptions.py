@@ -674,6 +674,8 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
     new = detail.get("value")
     if field.startswith("memory_") and isinstance(new, int):
         old, new = (format_size(x) if isinstance(x, int) else x for x in (old, new))
+    if detail.get("object_class") == "security_group" and field == "rules" and old is not None:
+        return _describe_rules(owner, old, new or [])
 
     def change(key: str, before: Any, after: Any) -> str:
         setting = f"{describe_setting(field, truncate(key))} of {owner}"
@@ -692,6 +694,19 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
     return "; ".join(changes)
 
 
+def _describe_rules(group: str, old: list[str], new: list[str]) -> str:
+    """Describe only the rules that have changed, because the whole lists would be truncated."""
+    added, removed = [x for x in new if x not in old], [x for x in old if x not in new]
+    changes = [
+        f"{verb} "
+        + ", ".join(f'"{truncate(x)}"' for x in rules[:KEYS_LISTED_MAX])
+        + f" and {len(rules) - KEYS_LISTED_MAX} more" * (len(rules) > KEYS_LISTED_MAX)
+        for verb, rules in (("now allows", added), ("no longer has", removed))
+        if rules
+    ]
+    return f"the security group {group} {', and '.join(changes) or 'has its rules in a new order'}"
+
+
 def _describe_change(setting: str, old: Any, new: Any, name_of: NameResolver) -> str:
     """Describe one change. `old` is None if it is absent or unknown, and `new` if it was removed."""
     old_text, new_text = (_setting_text(value, name_of) for value in (old, new))
@@ -707,6 +722,8 @@ def _describe_change(setting: str, old: Any, new: Any, name_of: NameResolver) ->
 def _setting_text(value: Any, name_of: NameResolver) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
+    if isinstance(value, list) and value:  # A member, such as a tag, can contain spaces.
+        return truncate(", ".join(_as_text(x, name_of) for x in value[:VALUE_CHARACTERS_MAX]))
     return (value != {} and _as_text(value, name_of)) or "empty"
 
 

@@ -4,7 +4,9 @@ import re
 
 import pytest
 
+from pool_master.core.api.change_sets import is_edit
 from pool_master.core.api.classes import method_table
+from pool_master.core.schema.datamodel import MethodKind
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.shell.audit.headlines import INTRODUCTIONS, MAIN_EVENTS, METHOD_PHRASES
 from pool_master.shell.audit.method_phrases import template_of
@@ -152,3 +154,44 @@ def test_a_schedule_is_described_with_its_days_vms_and_retention():
         "the backup schedule night was set: to /b, at 02:00 UTC on mon, for the tags web, "
         "keeping 7 daily, 4 weekly, 3 monthly"
     )
+
+
+def test_a_changed_rule_is_named_however_many_rules_its_group_has(teams):
+    rules = [f"in tcp {port},443" for port in range(10, 30)]
+    group = teams.pool.call("security_group.create", {"name_label": "shop", "rules": rules})
+    assert headlines(teams, "security_group.add_rules", group, "in udp 53") == [
+        'the security group shop now allows "in udp 53"'
+    ]
+    assert headlines(teams, "security_group.set_rules", group, [*rules, "in icmp"]) == [
+        'the security group shop now allows "in icmp", and no longer has "in udp 53"'
+    ]
+
+
+def test_a_setting_of_a_nic_names_its_vm_and_separates_the_members_of_a_list(teams):
+    for name in ("a b", "c"):
+        teams.pool.call("security_group.create", {"name_label": name})
+    (vif,) = teams.pool.call("VM.get_VIFs", teams.db)
+    assert headlines(teams, "VIF.set_security_groups", vif, ["a b", "c"]) == [
+        f"the list of security groups of network interface 0 of {SECRET} was set to a b, c"
+    ]
+
+
+def test_no_setter_of_a_running_nic_is_called_a_connection():
+    setters = {
+        name
+        for name, (_, x) in method_table().items()
+        if name.startswith("VIF.") and is_edit(x) and x.kind is MethodKind.OPERATION
+    }
+    assert "VIF.set_security_groups" in setters
+    assert setters - METHOD_PHRASES.keys() == set()
+
+
+def test_a_refused_private_network_has_a_title(teams):
+    (headline,) = headlines(teams, "Async.network.create_private", {"name_label": "back"})
+    assert headline.startswith("failed to create a private network: ")
+
+
+def test_a_vm_with_a_blank_name_is_shown_by_its_uuid(teams):
+    teams.pool.call("VM.set_name_label", teams.web, " ")
+    uuid = teams.pool.call("VM.get_uuid", teams.web)
+    assert headlines(teams, "VM.pause", teams.web)[0].startswith(f"paused {uuid}")
