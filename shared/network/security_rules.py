@@ -7,7 +7,7 @@ its numbers into their rulesets.
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from ipaddress import IPv4Network, IPv6Network, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_interface
 from typing import Final
 
 RULES_PER_GROUP_MAX: Final = 200
@@ -99,10 +99,15 @@ def _parse_ports(text: str) -> Span:
 
 
 def _parse_prefix(text: str) -> Prefix:
-    # ip_network also takes a zone, and reads a mask such as 0.0.0.255 as its inverse.
-    if not re.fullmatch(r"[0-9a-f:.]+(/\d+)?", text):
-        raise ValueError(f"'{text}' is not a prefix such as 192.0.2.0/24 or 2001:db8::/32")
-    return ip_network(text)
+    try:
+        # ip_interface also takes a zone, and reads a mask such as 0.0.0.255 as its inverse.
+        found = ip_interface(text if re.fullmatch(r"[0-9a-f:.]+(/\d+)?", text) else "")
+    except ValueError:
+        example = "192.0.2.0/24 or 2001:db8::/32"
+        raise ValueError(f"'{text}' is not a prefix such as {example}") from None
+    if found.ip != found.network.network_address:
+        raise ValueError(f"write {found.network} for the network, or {found.ip} for one address")
+    return found.network
 
 
 def merge_spans(spans: Iterable[Span]) -> tuple[Span, ...]:
