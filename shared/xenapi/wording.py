@@ -12,11 +12,12 @@ from typing import Final
 _REFERENCE: Final = re.compile(r"OpaqueRef:([\w-]*)")
 _UNITS: Final = (("PiB", 2**50), ("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
 _DECIMALS_MAX: Final = 16
-# Smaller numbers of bytes, such as an MTU, are easier to read as they are.
-_BYTES: Final = re.compile(r"\b(?:\d{5,20}|\d{1,3}(?:,\d{3}){2,6}|\d{2,3},\d{3}) bytes\b")
+# Smaller numbers of bytes, such as an MTU, are easier to read as they are. The largest MTU
+# would be rounded up to a size that is refused.
+_BYTES: Final = re.compile(r"\b(?!65535 )(?:\d{5,20}|\d{1,3}(?:,\d{3}){2,6}|\d{2,3},\d{3}) bytes\b")
 # The value of a field for a size, as in "virtual_size cannot be 1073741824".
 _SIZE_FIELD: Final = re.compile(
-    r"\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)"
+    r"\b(memory m(?:ax|in)imum|memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)"
 )
 # The errors whose numbers are all sizes, with their parameters. The numbers already have units if
 # a client quotes a text that the pool has rewritten.
@@ -28,6 +29,8 @@ _SIZE_ERROR: Final = re.compile(
 _PAIRED: Final = re.compile(
     r"\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)"
 )
+# A lower bound that would seem to have the unit of the upper one, as in "1 to 64 TiB".
+_LOWER_BOUND: Final = re.compile(r"\b[1-9]\d{0,3}(?= to \d{6,20} bytes)")
 _NUMBER: Final = re.compile(r"(?<=[ ,])\d+")
 # A path or a hyphenated name is not the class.
 _VBD: Final = re.compile(r"(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])")
@@ -71,6 +74,8 @@ _FIELD_LABELS: Final = {
     "qos_algorithm_params": "rate limit",
     "ipv4_allowed": "list of allowed IPv4 addresses",
     "ipv6_allowed": "list of allowed IPv6 addresses",
+    "security_groups": "list of security groups",
+    "default_security_groups": "list of default security groups",
     "blocked_operations": "block on",
     "platform": "platform option",
     "other_config": "setting",
@@ -97,7 +102,10 @@ def describe_reference(ref: str) -> str:
 def describe_field(path: str) -> str:
     """Return the words for the field that an error names, such as "record.name_label"."""
     name = _CONTAINER.sub("", path)
-    return describe_setting(name) if name in {"name_label", "name_description"} else name
+    if name.rpartition(".")[2] == "virtual_size":
+        return "the disk size"
+    # A name without an underscore is already a word, and may be the key of a setting.
+    return describe_setting(name) if "_" in name and name in _FIELD_LABELS else name
 
 
 def describe_setting(field: str, key: str = "") -> str:
@@ -146,6 +154,7 @@ def _with_units(text: str) -> str:
     text = _SIZE_ERROR.sub(lambda error: _NUMBER.sub(r"\g<0> bytes", error[0]), text)
     text = _SIZE_FIELD.sub(r"\1\2\3 bytes", text)
     text = _PAIRED.sub(r"\g<0> bytes", text)
+    text = _LOWER_BOUND.sub(r"\g<0> B", text)
     amounts = {x: int(x.removesuffix(" bytes").replace(",", "")) for x in _BYTES.findall(text)}
     decimals = _distinguishing_decimals({*amounts.values()})
     return _BYTES.sub(lambda found: format_size(amounts[found[0]], decimals), text)

@@ -131,15 +131,21 @@ export function errorMessageForCode(code: string, parameters: string[], label = 
 }
 
 // The same rules as in shared/xenapi/wording.py.
-const BYTES = /\b\d{5,20} bytes\b/g;
+const BYTES = /\b(?!65535 )\d{5,20} bytes\b/g;
 const SIZE_FIELD = /\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)/g;
 const SIZE_CODE = /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)/;
 const PARAMETER = /[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes|\s[KMGTP]iB))/;
 const SIZE_ERROR = new RegExp(`${SIZE_CODE.source}(?:${PARAMETER.source}){1,3}`, "g");
 const PAIRED =
   /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
+const LOWER_BOUND = /\b[1-9]\d{0,3}(?= to \d{6,20} bytes)/g;
 const DECIMALS_MAX = 16;
-const LABELS = { name_label: "the name", name_description: "the description" };
+const LABELS = {
+  name_label: "the name",
+  name_description: "the description",
+  security_groups: "the list of security groups",
+  default_security_groups: "the list of default security groups",
+};
 
 function describeField(path: string): string {
   const name = path.replace(/^(?:record\.)?(?:other_config:)?/, "");
@@ -151,7 +157,8 @@ export function readable(text: string): string {
   const marked = text
     .replace(SIZE_ERROR, (error) => error.replace(/([ ,]\d+)/g, "$1 bytes"))
     .replace(SIZE_FIELD, "$1$2$3 bytes")
-    .replace(PAIRED, "$& bytes");
+    .replace(PAIRED, "$& bytes")
+    .replace(LOWER_BOUND, "$& B");
   const amounts = new Set(marked.match(BYTES)?.map((each) => Number.parseInt(each, 10)));
   // Different sizes must look different.
   let decimals = 1;

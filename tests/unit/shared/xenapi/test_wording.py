@@ -104,8 +104,27 @@ def test_a_path_or_a_compound_name_is_not_reworded(text: str) -> None:
         ("record.name_label", "the name"),
         ("other_config:migration-rate-mib", "migration-rate-mib"),
         ("record.other_config:needs", "needs"),
+        ("record.VCPUs_max", "the maximum number of CPUs"),
+        ("disks[0].virtual_size", "the disk size"),
+        ("security_groups", "the list of security groups"),
         ("cloud_init.address", "cloud_init.address"),
     ],
 )
 def test_an_error_names_a_field_without_its_container(field, shown):
     assert explain(ApiError(["INVALID_VALUE", field, "x"])).endswith(f": {shown} cannot be x.")
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "shown"),
+    [
+        ("MTU", "10 (the range is 68 to 65535 bytes)", "68 to 65535 bytes"),
+        ("virtual_size", f"0 (the range is 1 to {2**46} bytes)", "1 B to 64 TiB"),
+        ("memory_dynamic_max", str(2**30), "cannot be 1 GiB"),
+    ],
+)
+def test_a_range_in_bytes_keeps_its_bounds(field, value, shown):
+    assert shown in explain(ApiError(["INVALID_VALUE", field, value]))
+
+
+def test_a_vm_in_an_internal_network_has_a_remedy():
+    assert "move their NICs" in explain(ApiError(["VM_REQUIRES_NETWORK", "web", "private"]))
