@@ -166,7 +166,7 @@ def _search_all_records(
     except ApiError as refusal:
         if refusal.code != "MESSAGE_METHOD_UNKNOWN":
             raise
-        raise NotFound(f"there is no {class_name} {text!r}") from None
+        raise NotFound(f"there is no {_noun(class_name)} {text!r}") from None
     if _UUID_PREFIX.fullmatch(text):
         found = {ref: x for ref, x in records.items() if x["uuid"].startswith(text.lower())}
         if len(found) == 1:
@@ -182,8 +182,12 @@ def _search_all_records(
     similar = difflib.get_close_matches(text, names, n=3)
     hint = f": did you mean {' or '.join(similar)}?" if similar else ""
     if not records:
-        hint = f": the pool has no {class_name} objects"
-    raise NotFound(f"there is no {class_name} {text!r}{hint}")
+        hint = f": the pool has no {_noun(class_name)} objects"
+    raise NotFound(f"there is no {_noun(class_name)} {text!r}{hint}")
+
+
+def _noun(class_name: str) -> str:
+    return class_name.replace("_", " ")
 
 
 def _read_candidates(client: PoolClient, class_name: str, only: Iterable[str]) -> dict[str, Any]:
@@ -214,7 +218,7 @@ def _ambiguity_message(class_name: str, text: str, count: int, records: dict[str
         for record in list(records.values())[:NAMES_MAX]
     ]
     more = f" and {count - NAMES_MAX} more" if count > NAMES_MAX else ""
-    return f"{count} {class_name}s match {text!r}; specify one by UUID: {', '.join(shown)}{more}"
+    return f"{count} {_noun(class_name)}s match {text!r}; specify one by UUID: {', '.join(shown)}{more}"
 
 
 def pool_setting[T](client: PoolClient, setting: Setting[T]) -> T:

@@ -110,11 +110,13 @@ def add_rule(
     context: typer.Context, group: GroupName, rule: RuleWords, *, as_json: JsonFlag = False
 ) -> None:
     """Allow more traffic, also for running VMs."""
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        api(client).security_group.add_rules(
-            ref := find(client, "security_group", group), " ".join(rule)
-        )
-        _print_group(client, Terminal(is_json=as_json), ref)
+        groups, ref = api(client).security_group, find(client, "security_group", group)
+        before = groups.get_rules(ref)
+        groups.add_rules(ref, " ".join(rule))
+        _print_group(client, terminal, ref)
+        terminal.note_if_unchanged(before, groups.get_rules(ref))
 
 
 @app.command("remove-rule")
@@ -164,19 +166,21 @@ def _assign(
         # A NIC from another pool can have the name of a group that is missing here.
         is_listed = any(group in vif["security_groups"] for vif in vifs)
         name = group if is_listed else _name_of(client, group)
+        unchanged = {x["ref"] for x in vifs if (name in x["security_groups"]) == is_added}
         for vif in vifs:
             old = vif["security_groups"]
             vif["security_groups"] = sorted({*old, name} if is_added else {*old} - {name})
-            if vif["security_groups"] != old:
+            if vif["ref"] not in unchanged:
                 changes.expect("VIF", vif["ref"], "security_groups", old)
                 changes.add("VIF.set_security_groups", vif["ref"], vif["security_groups"])
         changes.apply(client)
     terminal.print_json([{"ref": x["ref"], "security_groups": x["security_groups"]} for x in vifs])
     for vif in vifs:
         groups = ", ".join(vif["security_groups"]) or "no group, and passes all traffic"
-        terminal.print_text(
-            f"NIC {vif['device']} of {record['name_label']} {'has' if changes else 'already has'} {groups}."
-        )
+        state = f"has {groups}"
+        if vif["ref"] in unchanged:
+            state = f"already has {name}" if is_added else f"did not have {name}. It {state}"
+        terminal.print_text(f"NIC {vif['device']} of {record['name_label']} {state}.")
 
 
 def _name_of(client: PoolClient, group: str) -> str:
@@ -200,9 +204,11 @@ def set_default(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref, names = find(client, "network", network), [_name_of(client, x) for x in groups or ()]
+        before = api(client).network.get_default_security_groups(ref)
         api(client).network.set_default_security_groups(ref, names)
     terminal.print_json({"ref": ref, "default_security_groups": names})
     terminal.print_text(f"New NICs in {network} get {', '.join(names) or 'no group'}.")
+    terminal.note_if_unchanged({*before}, {*names})
 
 
 @app.command()
