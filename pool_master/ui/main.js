@@ -1,1 +1,1 @@
-import"./chunk-V7N6O4WL.js";
+import"./chunk-K23EIOZZ.js";

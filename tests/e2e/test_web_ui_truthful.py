@@ -4,8 +4,8 @@ import json
 import re
 
 from tests.e2e.sdk.transfers import attach, new_disk
-from tests.support.browser import needs_browser, needs_playwright, open_view
-from tests.support.cli import vmpool
+from tests.support.browser import needs_browser, needs_playwright, open_form, open_view, reload_with
+from tests.support.cli import refusal, vmpool
 from tests.support.pool import until
 
 pytestmark = needs_browser
@@ -179,3 +179,30 @@ def test_a_start_offers_only_the_host_that_has_the_vms_disk(page, xenapi, homes,
     names = [text.split()[0] for text in offered.all_text_contents()]
     xenapi.VDI.destroy(disk)
     assert names == ["host2"]
+
+
+def test_the_cli_says_if_a_security_group_needed_no_change(pool, xenapi, make_vm):
+    def run(*words):
+        done = vmpool(pool, "security-group", *words)
+        return done.stdout + done.stderr
+
+    vm, group = make_vm("open"), xenapi.security_group.create({"name_label": "same"})
+    network = xenapi.network.create({"name_label": "plain"})
+    vif = xenapi.VIF.create({"VM": vm, "network": network, "device": "7"})
+    try:
+        assert "Nothing was changed" in run("add-rule", "same", "OUT any")
+        assert "Nothing was changed" in run("set-default", "plain", "--none")
+        assert "NIC 7 of open did not have same." in run("remove-vm", "same", "open", "--nic", "7")
+        assert "no security group 'other'" in refusal(pool, "security-group", "show", "other")
+    finally:
+        xenapi.VIF.destroy(vif)
+        xenapi.network.destroy(network)
+        xenapi.security_group.destroy(group)
+
+
+@needs_playwright
+def test_a_private_network_is_not_offered_unless_a_host_supports_it(page):
+    reload_with(page, "host", capabilities=["hvm"])
+    open_view(page, "Networks")
+    option = open_form(page, "Add network").locator("option[value=private]")
+    assert option.get_attribute("disabled") is not None

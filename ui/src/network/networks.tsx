@@ -149,6 +149,9 @@ export function NetworksView() {
   );
 }
 
+const tunnelHosts = () =>
+  hosts.value.filter((host) => host.capabilities.includes("private-networks"));
+
 function Connections({ network }: { network: Network }) {
   const pifs = pifsOf(network);
   if (network.is_being_deleted) {
@@ -156,8 +159,7 @@ function Connections({ network }: { network: Network }) {
     return <span class="detail">Being deleted, waiting for {formatNames(awaited)}</span>;
   }
   if (network.is_private) {
-    const able = hosts.value.filter((host) => host.capabilities.includes("private-networks"));
-    const connected = new Set(able.map((host) => host.ref));
+    const connected = new Set(tunnelHosts().map((host) => host.ref));
     return <Connectivity connectedHosts={connected} isPoolWide of={network} />;
   }
   if (pifs.length === 0) return <span class="detail">Within each host</span>;
@@ -313,8 +315,11 @@ function NewNetwork({ close, cancel }: FormControls) {
   const isBusy = useSignal(false);
   const selected = useSignal("");
   const kind = selected.value || (vlanParents().length > 0 ? "vlan" : "host");
+  const isImpossible = (value: string) =>
+    (value === "vlan" && vlanParents().length === 0) ||
+    (value === "private" && tunnelHosts().length === 0);
   const kinds = Object.entries(KINDS).map(
-    ([value, label]): Option => [value, label, value === "vlan" && vlanParents().length === 0],
+    ([value, label]): Option => [value, label, isImpossible(value)],
   );
 
   function submit(values: FormValues) {

@@ -1,0 +1,1 @@
+import{a as o}from"./chunk-5CFAMARI.js";import"./chunk-K23EIOZZ.js";export{o as addHost};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-6FGYU6KD.js";import"./chunk-PDY7VXDG.js";import"./chunk-VTMG2M3T.js";import"./chunk-I37WXPYV.js";import"./chunk-74GOLZJE.js";import"./chunk-RJB4C2P3.js";import"./chunk-JGRLLXOK.js";import"./chunk-V7N6O4WL.js";export{o as CreateVm,m as images,r as isos};

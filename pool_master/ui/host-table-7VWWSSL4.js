@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-ICU76UPN.js";import"./chunk-IPVTKHWA.js";import"./chunk-OAUVBTHO.js";import"./chunk-76GMZCXK.js";import"./chunk-3ST3HREI.js";import"./chunk-HGGETEO3.js";import"./chunk-V7N6O4WL.js";export{o as HostTable};

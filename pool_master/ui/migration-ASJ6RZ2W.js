@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-2I3WWS5L.js";import"./chunk-BHBYA5KL.js";import"./chunk-UNZDEN6W.js";import"./chunk-74GOLZJE.js";import"./chunk-RJB4C2P3.js";import"./chunk-V7N6O4WL.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
