@@ -1,8 +1,6 @@
 """A real md mirror of two emulated SCSI disks, with an SR on it."""
 
-from tests.support.lab.roots import package_layer
 from tests.support.pool import until
-from tests.support.servers.images import server_layers
 from tests.support.servers.pool import OPERATION_TIMEOUT_S, ServerPool
 
 # Each of the driver's hosts has one disk, with its own memory and serial number.
@@ -24,9 +22,6 @@ SERIAL_NUMBERS = "for disk in sda sdb; do tail -c +5 /sys/block/$disk/device/vpd
 
 def test_a_degraded_mirror_has_an_alert_until_it_is_rebuilt(disposable_pool: ServerPool) -> None:
     pool, server = disposable_pool, disposable_pool.servers[0]
-    layer = package_layer(pool.release, ("mdadm",), over=server_layers(pool.release)[:-1])
-    mdadm = (layer / "usr/sbin/mdadm").read_bytes()
-    server.run("cat >/usr/sbin/mdadm; chmod +x /usr/sbin/mdadm", stdin=mdadm)
     server.run(CREATE_DISKS + CREATE_MIRROR)
     working, failed = server.run(SERIAL_NUMBERS).replace("\0", "").split()
     (host,) = pool.call("host.get_by_name_label", server.name)
