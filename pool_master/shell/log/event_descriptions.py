@@ -676,6 +676,8 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
         old, new = (format_size(x) if isinstance(x, int) else x for x in (old, new))
     if detail.get("object_class") == "security_group" and field == "rules" and old is not None:
         return _describe_rules(owner, old, new or [])
+    if detail.get("object_class") == "pool" and field == "machines":
+        return _describe_machines(old or {}, new or {})
 
     def change(key: str, before: Any, after: Any) -> str:
         setting = f"{describe_setting(field, truncate(key))} of {owner}"
@@ -692,6 +694,16 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
     if len(changed) > KEYS_LISTED_MAX:
         changes.append(f"{len(changed) - KEYS_LISTED_MAX} more keys were changed")
     return "; ".join(changes)
+
+
+def _describe_machines(old: dict[str, Any], new: dict[str, Any]) -> str:
+    """Name the machines that have joined or left. The other members of an entry are derived."""
+    changes = [
+        f"{verb} {truncate(', '.join(names))}"
+        for verb, these, those in (("now has", new, old), ("no longer has", old, new))
+        if (names := [x.get("name", key) for key, x in these.items() if key not in those])
+    ]
+    return f"the list of machines {', and '.join(changes) or 'was updated'}"
 
 
 def _describe_rules(group: str, old: list[str], new: list[str]) -> str:

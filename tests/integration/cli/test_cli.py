@@ -403,7 +403,9 @@ def test_a_host_is_evacuated_for_maintenance(pool: RunningPool) -> None:
     evacuated = json_output(pool, "host", "evacuate", "host1", "--batch-size", "2")
     assert (evacuated["vms"], evacuated["is_enabled"]) == (0, False)
     assert json_output(pool, "vm", "show", name)["resident_on"] != ""
-    assert "accepts new VMs" in vmpool(pool, "host", "enable", "host1").stdout
+    first, second = (vmpool(pool, "host", "enable", "host1") for _ in range(2))
+    assert "accepts new VMs" in first.stdout
+    assert ["Nothing was changed" in x.stdout + x.stderr for x in (first, second)] == [False, True]
     vmpool(pool, "host-evacuate", "uuid=host1", "evacuate-batch-size=1")
     assert json_output(pool, "host", "enable", "host1")["is_enabled"] is True
     vmpool(pool, "vm", "stop", name, "--force")

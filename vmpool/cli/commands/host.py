@@ -624,7 +624,10 @@ def _call_host_method(
     """Call `host.<method>` with `values` on the named host, and print its resulting state."""
     with pool_session(context) as client:
         ref = find(client, "host", host)
+        was_enabled = client.call("host.get_enabled", ref)
         client.call(f"host.{method}", ref, *values)
+        if method == "enable":
+            Terminal(is_json=as_json).note_if_unchanged(was_enabled, after=True)
         _print_host_state(client, ref, as_json=as_json)
 
 

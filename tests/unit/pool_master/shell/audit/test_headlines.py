@@ -156,6 +156,14 @@ def test_a_schedule_is_described_with_its_days_vms_and_retention():
     )
 
 
+def test_a_change_of_the_machines_names_those_that_have_joined_or_left():
+    old, new = ({x: {"name": f"host{x}", "needed": ""} for x in keys} for keys in ("12", "23"))
+    fields = {"object_class": "pool", "ref": "p", "field": "machines", "old": old, "value": new}
+    assert describe("FieldSet", fields, str) == (
+        "the list of machines now has host3, and no longer has host1"
+    )
+
+
 def test_a_changed_rule_is_named_however_many_rules_its_group_has(teams):
     rules = [f"in tcp {port},443" for port in range(10, 30)]
     group = teams.pool.call("security_group.create", {"name_label": "shop", "rules": rules})
