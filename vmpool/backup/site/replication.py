@@ -149,6 +149,16 @@ def _has_same_settings(vif: Mapping[str, object], other: Mapping[str, object]) -
     return all(vif[x] == other[x] for x in VifConfig.__struct_fields__ if x in vif and x in other)
 
 
+def _if_supported[T](query: Callable[[T], list[str]], value: T, otherwise: list[str]) -> list[str]:
+    """Ask the remote pool about security groups, which a pool with 0.3.0 does not have."""
+    try:
+        return query(value)
+    except ApiError as error:
+        if error.code != "MESSAGE_METHOD_UNKNOWN":
+            raise
+        return otherwise
+
+
 class _PartTimer:
     """Measures the transfer of one part, apart from the time until its first data has been sent.
 
@@ -443,9 +453,10 @@ class SiteReplicator:
             missing_vifs[vif["device"]] = {**vif, "VM": replica, "network": network}
             # Each pool decides on its own exemptions from the frame filter.
             missing_vifs[vif["device"]].pop("frame_filter_exempt", None)
-            if not vif.get("security_groups"):
-                there = api(self.remote).network.get_record(network)
-                defaults = there.get("default_security_groups", [])
+            if not (names := vif.get("security_groups")):
+                defaults = _if_supported(
+                    api(self.remote).network.get_default_security_groups, network, []
+                )
                 missing_vifs[vif["device"]]["security_groups"] = defaults
                 if defaults and vif.get("trunks"):
                     missing_vifs[vif["device"]]["trunks"] = []
@@ -453,7 +464,9 @@ class SiteReplicator:
                         f"replicated without the trunks of its NIC {vif['device']}, because its "
                         f"network in pool {self.remote_name} has default security groups"
                     )
-            elif lacking := self._missing_groups(vif["security_groups"]):
+            elif lacking := _if_supported(
+                api(self.remote).security_group.get_missing, names, names
+            ):
                 missing_vifs[vif["device"]]["disconnected"] = True
                 self._omit(
                     f"replicated with its NIC {vif['device']} disconnected, because pool "
@@ -471,14 +484,6 @@ class SiteReplicator:
 
     def _omit(self, text: str) -> None:
         self.omission = "; ".join(filter(None, (self.omission, text)))
-
-    def _missing_groups(self, names: list[str]) -> list[str]:
-        try:
-            return api(self.remote).security_group.get_missing(names)
-        except ApiError as error:
-            if error.code != "MESSAGE_METHOD_UNKNOWN":  # That pool runs 0.3.0.
-                raise
-            return names
 
     def _copy_vtpm(self) -> None:
         """Copy the VM's TPM state to the remote VM, or set `omission` if that is unsupported.

@@ -139,6 +139,7 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "VIF.create": _check_new_device,
     "VIF.destroy": _check_device,
     "network.get_counterpart": _allow_all,
+    "network.get_default_security_groups": _allow_all,
     "security_group.get_missing": _allow_all,
     "VM.get_VTPMs": _check_replica,
     "VTPM.create": _check_new_vtpm,
