@@ -55,7 +55,7 @@ def _create(session: Session, plan: State) -> None:
     ref = session.run(*call) if carrier else session.run(method, record)
     plan["id"] = session.call("network.get_uuid", ref)
     if plan["private"]:  # The pool takes 1500 for an MTU that was left out.
-        session.run("network.set_MTU", ref, plan["mtu"])
+        session.call("network.set_MTU", ref, plan["mtu"])
     if carrier:
         for host, reason in wait_until_connected(session, ref).items():
             session.warnings.append(
