@@ -43,7 +43,15 @@ SMALL: Final = {
 MASTER: Final = ev.Actor(ev.ActorKind.MASTER, "test")
 FAILOVER_S_MAX: Final = 300
 # Calls that would end the VM whose protection is part of the attack.
-ENDING: Final = ("shutdown", "suspend", "destroy", "pool_migrate", "set_tags", "remove_tags")
+ENDING: Final = (
+    "shutdown",
+    "suspend",
+    "destroy",
+    "uninstall",
+    "pool_migrate",
+    "set_tags",
+    "remove_tags",
+)
 OTHER_KEYS: Final = {
     "other_config": sorted(
         {x.key for x in SETTINGS}

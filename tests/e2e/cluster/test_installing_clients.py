@@ -129,7 +129,7 @@ def test_a_client_that_is_killed_during_its_upload_leaves_nothing(
 
     def is_uploading() -> bool:
         tasks = stage.call("task.get_all_records").values()
-        return any("import_raw_vdi" in x["name_label"] and 0 < x["progress"] < 1 for x in tasks)
+        return any(x["name_label"] == "Import a disk" and 0 < x["progress"] < 1 for x in tasks)
 
     with stage.running("import", str(image)):
         until(is_uploading, what="the upload runs")

@@ -193,9 +193,9 @@ def bind(*addresses: str) -> None:
     SubElement(binding, "mac", address=mac)
     add_nic_lock(binding, NicConfig(device="0", mac=mac, bridge="", addresses=addresses))
     Path("/run/binding.xml").write_bytes(tostring(binding))
-    sh(
-        f"virsh nwfilter-binding-delete {tap} 2>&1 || true; virsh nwfilter-binding-create /run/binding.xml"
-    )
+    # Like the agent, repeat a call whose ebtables commands have met another change of the rules.
+    again = f"virsh nwfilter-binding-delete {tap}; virsh nwfilter-binding-create /run/binding.xml"
+    sh(f"exec 2>&1; set +e; for _ in 1 2 3; do {again} && exit; done; exit 1")
 
 
 async def lock(host: LoneHost, *addresses: str) -> None:
@@ -228,6 +228,9 @@ async def a_lock_stays_while_libvirt_changes_it_and_ends_with_its_definition(
     nic = NicConfig(device="0", mac="02:00:00:00:00:09", bridge="br0", addresses=("192.0.2.9",))
     vm = await host.start_guest("shop", nic)
     await until(lambda: nic.mac in enforcement.list_table(LOCK_TABLE))
+    # The agent loads its rules again once it knows the device's owner, which would disturb ebtables.
+    await until(lambda: any(x and x.nic.vm_uuid == vm for x in host.frame_filter._taps.values()))
+    await host.frame_filter.wait_until_enforced()
     sh("virsh nwfilter-binding-delete vnet0")
     await host.frame_filter.wait_until_enforced()
     assert nic.mac in enforcement.list_table(LOCK_TABLE)
