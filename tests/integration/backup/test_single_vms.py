@@ -2,7 +2,7 @@
 
 import shutil
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final, cast
 import pytest
 from typer.testing import CliRunner
 
+from shared.alerts import catalog
 from shared.images import qemu_img
 from shared.process import retry
 from shared.xenapi.jobs import BackupTargetJob
@@ -19,9 +20,12 @@ from tests.support.backup_store import BackedUpVm
 from tests.support.example_client import client_of
 from tests.support.facts import POOL, a_pool
 from tests.support.spec import Example, given
+from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs import scheduled_prune
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import PoolRecords
+from vmpool.backup.jobs.processes import Postponed
+from vmpool.backup.jobs.run import BackupRun
 from vmpool.backup.jobs.scheduled_prune import VmPruner, foreign_names
 from vmpool.backup.store import file_io
 from vmpool.backup.store.directory import Store
@@ -30,7 +34,9 @@ from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.s3_store import S3Store
 from vmpool.cli.backup.command import app
 from vmpool.cli.backup.store_access import read_store
+from vmpool.client.alerts import AlertingBatch
 from vmpool.client.errors import NotFound
+from vmpool.client.progress import BackgroundProgress
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 DB, WEB = derive("db", "VM"), derive("web", "VM")
@@ -175,3 +181,27 @@ def test_an_assistant_prunes_no_vm_on_s3_that_the_leaders_machine_reads(
     pruner = VmPruner(store, store.name, None, {DB: set()}, is_assistant=True)
     pruner.prune(replace(records, target=store), DB)
     assert pruned == [DB] * is_pruned
+
+
+@pytest.mark.parametrize("is_assistant", [False, True])
+def test_a_failed_listing_for_a_prune_is_reported_and_the_vm_is_still_backed_up(
+    store: Store, records: PoolRecords, monkeypatch: pytest.MonkeyPatch, *, is_assistant: bool
+) -> None:
+    def listing(_vm: str) -> Listing:
+        raise BackupError("the server is busy")
+
+    client, backed_up = records.client, list[str]()
+    monkeypatch.setattr(store, "listing", listing)
+    monkeypatch.setattr(
+        "vmpool.backup.jobs.run.back_up_each", lambda *args, **_: backed_up.extend(args[2])
+    )
+    link: Any = SimpleNamespace(has_vm=lambda *_: True)
+    job = BackupTargetJob(id="", name="", lane="", action="run")
+    attempts = AlertingBatch(client, BackgroundProgress(), catalog.VM_BACKUP_FAILED)
+    pruner = VmPruner(store, store.name, None, {DB: set()})
+    run = BackupRun(cast("Any", None), records, job, attempts, link, pruner, is_assistant)
+    with pytest.raises(Postponed) if is_assistant else nullcontext():
+        assert run.back_up_vm(client, ("db", cast("Any", {"uuid": DB})), lambda *_: None)
+    alerts = [x["body"] for x in client.call("message.get_all_records").values()]
+    reported = [x for x in alerts if "the server is busy" in x]
+    assert (len(reported), backed_up) == ((0, []) if is_assistant else (1, ["db"]))

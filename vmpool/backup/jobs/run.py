@@ -20,7 +20,7 @@ from shared.xenapi.jobs import TIEBREAKER_VARIABLE, BackupTargetJob
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.board_link import BoardLink
 from vmpool.backup.jobs.operations import back_up_each
-from vmpool.backup.jobs.pool_records import PoolRecords
+from vmpool.backup.jobs.pool_records import PoolRecords, report_prune
 from vmpool.backup.jobs.processes import (
     EXIT_REPORTED_FAILURE,
     OnProgress,
@@ -31,11 +31,19 @@ from vmpool.backup.jobs.scheduled_prune import VmPruner
 from vmpool.backup.jobs.source_hosts import source_hosts
 from vmpool.backup.jobs.task_progress import StepProgress
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.listing import Problem
 from vmpool.backup.store.space import is_out_of_space
 from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.alerts import AlertingBatch
 from vmpool.client.api_records import VmRecord
-from vmpool.client.errors import ClientError, Interrupted, Unreachable
+from vmpool.client.errors import (
+    ClientError,
+    Interrupted,
+    NotFound,
+    OperationError,
+    Unreachable,
+    wrap_os_error,
+)
 from vmpool.client.exit_codes import EXIT_UNREACHABLE
 from vmpool.client.job_queue import find_job
 from vmpool.client.pool_client import PoolClient, open_client
@@ -149,13 +157,20 @@ class BackupRun:
     ) -> bool:
         """Prune and back up one VM in a forked process, and return whether the backup exists.
 
-        `vm` has the VM's reference and its record.
+        `vm` has the VM's reference and its record. A failed prune does not stop the backup.
         """
         (ref, record), job = vm, self.job
         progress, records = StepProgress(on_progress, 1), replace(self.records, client=client)
         attempts = replace(self.attempts, client=client, progress=progress, failed=[])
         if self.pruner:
-            self.pruner.prune(records, record["uuid"])
+            try:
+                with wrap_os_error(records.target.name):
+                    self.pruner.prune(records, record["uuid"])
+            except (OperationError, NotFound) as error:
+                self._postpone(progress, error)
+                report_prune(
+                    client, [Problem(text=str(error), vm=record["uuid"])], records.schedule
+                )
         if isinstance(records.target, S3Store):
             with suppress(ClientError):  # The backup reports a lasting error.
                 records.update_if_changed(record["uuid"])
