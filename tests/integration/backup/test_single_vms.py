@@ -2,6 +2,7 @@
 
 import shutil
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +28,7 @@ from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.processes import Postponed
 from vmpool.backup.jobs.run import BackupRun
 from vmpool.backup.jobs.scheduled_prune import VmPruner, foreign_names
+from vmpool.backup.jobs.scrub import ScrubOutcome
 from vmpool.backup.store import file_io
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Listing
@@ -78,6 +80,12 @@ def back_up(store: Store, uuid: str, writer: Owner, count: int = 2) -> BackedUpV
     for number in range(count):
         vm.back_up({number: 1})
     return vm
+
+
+def queued_task(records: PoolRecords) -> str:
+    records.client.call("VM_backup.scan")
+    (task,) = records.client.call("task.get_all")
+    return str(task)
 
 
 def test_jobs_and_commands_for_one_vm_read_no_backup_of_another(
@@ -173,7 +181,8 @@ def test_the_prune_of_one_vm_follows_an_edit_of_the_schedule_during_the_run(
 def test_an_assistant_prunes_no_vm_on_s3_that_the_leaders_machine_reads(
     records: PoolRecords, monkeypatch: pytest.MonkeyPatch, job: dict[str, Any], *, is_pruned: bool
 ) -> None:
-    queue = [BackupTargetJob(id="", name="", lane="", **cast("Any", {"vms": DB} | job))]
+    fields: dict[str, Any] = {"vms": DB, "task": queued_task(records)} | job
+    queue = [BackupTargetJob(id="", name="", lane="", **fields)]
     store, pruned = S3Store(records.target.name, Path(records.target.name)), list[str]()
     monkeypatch.setattr(scheduled_prune, "list_jobs", lambda _client: queue)
     monkeypatch.setattr(store, "listing", lambda _vm: Listing())
@@ -181,6 +190,29 @@ def test_an_assistant_prunes_no_vm_on_s3_that_the_leaders_machine_reads(
     pruner = VmPruner(store, store.name, None, {DB: set()}, is_assistant=True)
     pruner.prune(replace(records, target=store), DB)
     assert pruned == [DB] * is_pruned
+
+
+def test_an_assistant_prunes_no_vm_whose_scrub_follows_a_failed_one(
+    records: PoolRecords, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, later = records.client, derive("later", "VM")
+    task, vms = queued_task(records), f"{WEB},{DB},{later}"
+    job = BackupTargetJob(id="", name="", lane="", action="scrub", vms=vms, task=task)
+    store, pruned = S3Store(records.target.name, Path(records.target.name)), list[str]()
+    pruner = VmPruner(store, store.name, None, {DB: set(), later: set()}, is_assistant=True)
+
+    def scrub_each(*_: object) -> Iterator[ScrubOutcome]:
+        yield ScrubOutcome(WEB, error="the server is busy")
+        for vm in (DB, later):
+            pruner.prune(replace(records, target=store), vm)
+
+    monkeypatch.setattr("vmpool.backup.jobs.backup.scrub_each", scrub_each)
+    monkeypatch.setattr(scheduled_prune, "list_jobs", lambda _client: [job])
+    monkeypatch.setattr(store, "listing", lambda _vm: Listing())
+    monkeypatch.setattr(store, "remove", lambda *_, vm: pruned.append(vm))
+    with pytest.raises(BackupError, match="the server is busy"):
+        BackupWorker(cast("Any", None), client, store).execute(job)
+    assert pruned == [later]
 
 
 @pytest.mark.parametrize("is_assistant", [False, True])

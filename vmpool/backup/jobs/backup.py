@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,7 @@ from vmpool.backup.jobs.operations import (
 from vmpool.backup.jobs.pool_records import PoolRecords, report_problems
 from vmpool.backup.jobs.run import BackupRun
 from vmpool.backup.jobs.scheduled_prune import (
+    SCRUBBING_KEY,
     VmPruner,
     begin_s3_prune,
     foreign_names,
@@ -508,7 +510,10 @@ class BackupWorker:
         progress, failures = TaskProgress(self.client, job.task, len(vms)), list[str]()
         self.target.assert_available()
         self._report_lost_pool_backups()
+        next_vms = dict(pairwise(vms)) if isinstance(self.target, S3Store) else {}
         for result in scrub_each(self.target, vms, RateLimit(SCRUB_RATE), self.client):
+            if next_vm := next_vms.get(result.vm):
+                api(self.client).task.set_other_config(job.task, {SCRUBBING_KEY: next_vm})
             name = known[result.vm]["name_label"] if result.vm in known else ""
             name = name or result.vm or self.target.name
             if result.damage:

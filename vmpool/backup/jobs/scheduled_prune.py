@@ -19,11 +19,14 @@ from vmpool.backup.store.space import NoSpace, claim_directory
 from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.view import StoreView
 from vmpool.client.api import api
-from vmpool.client.errors import OperationError, wrap_os_error
+from vmpool.client.errors import OperationError, ignore_deleted, wrap_os_error
 from vmpool.client.job_queue import list_jobs
 
 # How long a busy target may delay the deletion of an expired backup without an alert.
 PRUNE_DELAY_MAX: Final = timedelta(days=2)
+# Key in other_config of a scrub's task: the UUID of the VM that it reads. That is not the job's first
+# VM after a failure, because the job keeps each VM whose scrub is incomplete.
+SCRUBBING_KEY: Final = "vmpool.scrubbing"
 _READING_ACTIONS: Final = ("restore", "stage", "verify", "list", "download", "scrub")
 
 
@@ -151,9 +154,17 @@ class VmPruner:
 
 
 def _is_read_by_a_job(records: PoolRecords, vm: str) -> bool:
-    """Return whether a queued job of the schedule reads the VM. A scrub reads its first VM."""
+    """Return whether a queued job of the schedule reads the VM. A scrub reads one VM at a time."""
+
+    def reads(job: BackupTargetJob) -> bool:
+        first, *others = job.vms.split(",")
+        if vm in others:
+            with ignore_deleted():
+                return api(records.client).task.get_other_config(job.task).get(SCRUBBING_KEY) == vm
+        return vm == first
+
     return any(
-        (job.schedule, job.vms.partition(",")[0]) == (records.schedule, vm)
+        job.schedule == records.schedule and reads(job)
         for job in list_jobs(records.client)
         if isinstance(job, BackupTargetJob) and job.action in _READING_ACTIONS
     )
