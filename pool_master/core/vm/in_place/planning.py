@@ -124,6 +124,13 @@ def _plan_disk(
 ) -> dict[str, str]:
     device, label = saved["userdevice"], describe_disk(saved["userdevice"], saved["name"])
     if vbd := _current_vbd(pool, vm, saved):
+        # A user who has chosen this number may mean the disk that has it now.
+        if is_named and any(x.config.userdevice == device and x != vbd for x in disks_of(pool, vm)):
+            raise refusal(
+                vm,
+                f"{label} of the backup is now disk {vbd.config.userdevice}, and another disk has "
+                "its number. Give the disks their former numbers, or restore all disks",
+            )
         if reason := reason_to_skip(pool, vbd, is_named=is_named):
             return entry(RestoreEntry.SKIPPED, f"{label} {reason}")
         disk = vdi_in(pool, vbd)

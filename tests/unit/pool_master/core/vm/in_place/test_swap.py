@@ -27,7 +27,6 @@ from shared.xenapi.refs import NULL, VdiRef, VmRef
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import Teams, two_teams
 from vmpool.cli.backup import restore_in_place
-from vmpool.client.errors import OperationError
 from vmpool.client.output.render import Terminal
 from vmpool.simulator.clients.client import NEW_VM, Refused
 
@@ -148,9 +147,11 @@ def test_the_name_of_a_disk_never_selects_another_disk(
         cast("Any", teams.pool), Terminal(), ["data"], "", is_confirmed=True, is_hard_shutdown=False
     )
     command._resolve_disks(teams.web)
-    with pytest.raises(OperationError, match="another device") if is_renumbered else nullcontext():
+    with pytest.raises(Refused, match="is now disk 3") if is_renumbered else nullcontext():
         command._run(teams.web, POINT, [], lambda: stage(teams, backup, *command.devices))
     assert teams.pool.record("VDI", logs)["location"] == image
+    if is_renumbered:  # No other disk has its former number.
+        assert call("VM.plan_restore", teams.web, backup, ["1"])[0]["replaces"] == data
 
 
 @pytest.mark.parametrize("change", ["run", "still running", "share", "detach"])
