@@ -10,6 +10,7 @@ from functools import partial
 
 from pool_master.core.schema.default_records import disk_record
 from shared.backup.managed_state import RestoreEntry
+from shared.xenapi.vm_keys import RESTORED_DISK
 from vmpool.backup.errors import BackupError
 from vmpool.backup.restore.vm import description_damage, import_disk
 from vmpool.backup.store.damage import RESTORE_ADVICE, DamagedBackup, report_damage
@@ -82,7 +83,8 @@ def stage_backup(
 
     def restore_disk(disk: Disk, new_monitor: MonitorFactory) -> None:
         def create(size: int) -> str:
-            record = disk_record(disk.name, plan[disk.vdi]["SR"], size)
+            origin = {RESTORED_DISK: disk.vdi}
+            record = disk_record(disk.name, plan[disk.vdi]["SR"], size, other_config=origin)
             return api(client).VDI.create_for_restore(record, task, plan[disk.vdi]["replaces"])
 
         checked = store.checked_disk(backup, disk)

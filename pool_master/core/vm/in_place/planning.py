@@ -36,6 +36,7 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, is_null
 from shared.xenapi.start_blocks import decode_start_block
+from shared.xenapi.vm_keys import RESTORED_DISK
 
 _DISK_KEYS: Final = ("uuid", "name", "userdevice", "mode")
 
@@ -164,6 +165,10 @@ def _current_vbd(pool: Pool, vm: Vm, saved: StringMap) -> Vbd | None:
         lineages = {lineage_of(disk), disk.uuid.rpartition("-")[2]}
         return saved["uuid"].rpartition("-")[2] in lineages
 
+    def succeeds(disk: Vdi) -> bool:
+        original = disk.config.other_config.get(RESTORED_DISK, "")
+        return bool(original) and original.rpartition("-")[2] == saved["uuid"].rpartition("-")[2]
+
     vbds = disks_of(pool, vm)
     there = [x for x in vbds if x.config.userdevice == saved["userdevice"]]
     related = (x for x in (*there, *vbds) if continues(vdi_in(pool, x)))
@@ -171,7 +176,9 @@ def _current_vbd(pool: Pool, vm: Vm, saved: StringMap) -> Vbd | None:
     named = (
         x for x in there if vm.restored_from and vdi_in(pool, x).config.name_label == saved["name"]
     )
-    return next(related, None) or next(named, None)
+    # A disk that was attached again has a new lineage too, because its original may still exist.
+    added = (x for x in there if succeeds(vdi_in(pool, x)))
+    return next(related, None) or next(added, None) or next(named, None)
 
 
 def assert_one_host(pool: Pool, vm: Vm, new_srs: dict[str, SrRef]) -> None:
