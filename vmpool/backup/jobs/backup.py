@@ -412,6 +412,7 @@ class BackupWorker:
             self.client,
             TaskProgress(self.client, job.task),
             task=job.id,
+            source=self.schedule,
             devices=[*filter(None, job.devices.split(","))],
             sr=job.sr,
         )

@@ -10,7 +10,8 @@ from functools import partial
 
 from pool_master.core.schema.default_records import disk_record
 from shared.backup.managed_state import RestoreEntry
-from shared.xenapi.vm_keys import RESTORED_DISK
+from shared.xenapi.refs import derive
+from shared.xenapi.vm_keys import RESTORE_REQUEST, RESTORED_DISK
 from vmpool.backup.errors import BackupError
 from vmpool.backup.restore.vm import description_damage, import_disk
 from vmpool.backup.store.damage import RESTORE_ADVICE, DamagedBackup, report_damage
@@ -60,6 +61,11 @@ def _assert_same_firmware(client: PoolClient, vm: str, backup: Backup) -> None:
         )
 
 
+def request_id(source: str, sr: str) -> str:
+    """Return the RESTORE_REQUEST for an SR, and a schedule's name or the name of another store."""
+    return derive(f"{source} {sr or NULL}", "restore")
+
+
 def stage_backup(
     client: PoolClient,
     progress: Progress,
@@ -67,6 +73,7 @@ def stage_backup(
     backup: Backup,
     *,
     task: str,
+    source: str,
     devices: Sequence[str] = (),
     sr: str = "",
 ) -> str:
@@ -74,6 +81,7 @@ def stage_backup(
 
     Args:
         task: The UUID of a task that is pending until this function has returned.
+        source: The name of the schedule, or else of the store, that has the backup.
         devices: The device numbers of the disks, or none for all disks and the firmware's state.
         sr: The SR for the disks that cannot stay in their SR, or "" for the default.
     """
@@ -108,6 +116,7 @@ def stage_backup(
     staging = api(client).VM.stage_restore(
         vm, task, backup.made, [*devices], vbds, replaces, variables, bool(tpm)
     )
+    api(client).VM.add_to_other_config(staging, RESTORE_REQUEST, request_id(source, sr))
     if tpm:
         restore_tpm(client, staging, tpm)
     return staging

@@ -7,8 +7,9 @@ from functools import partial
 from typing import Final
 
 from shared.backup.managed_state import RestoreEntry
+from shared.xenapi.vm_keys import RESTORE_REQUEST
 from vmpool.backup.jobs.operations import select_backup
-from vmpool.backup.restore.in_place import plan_in_place, stage_backup
+from vmpool.backup.restore.in_place import plan_in_place, request_id, stage_backup
 from vmpool.backup.store.description import Backup
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.cli.backup.pool_backups import select_current_in_pool
@@ -69,7 +70,8 @@ class InPlaceRestore:
         preview = backups.preview_restore_in_place(ref, point, self.devices)
         label = f"Restoring {backups.get_name_label(ref)}"
         start = task_api(self.client, self.terminal, label).VM_backup.restore_in_place
-        self._run(target, point, preview, partial(start, ref, point, self.devices, self.sr or NULL))
+        stage = partial(start, ref, point, self.devices, self.sr or NULL)
+        self._run(target, point, preview, stage, source=backups.get_schedule(ref))
 
     def _from_store(self, source: BackupTarget, backup: Backup) -> None:
         tasks = api(self.client).task
@@ -80,7 +82,9 @@ class InPlaceRestore:
             task = tasks.create(f"Restoring {backup.name}", "")
             try:
                 restore = partial(stage_backup, self.client, self.terminal, devices=self.devices)
-                restore = partial(restore, task=tasks.get_uuid(task), sr=self.sr)
+                restore = partial(
+                    restore, task=tasks.get_uuid(task), source=source.name, sr=self.sr
+                )
                 with interruptible("nothing was restored"):
                     return source.with_local_backup(backup, restore)
             finally:
@@ -88,7 +92,7 @@ class InPlaceRestore:
                 with suppress(ClientError):
                     tasks.destroy(task)
 
-        self._run(target, backup.made, preview, stage)
+        self._run(target, backup.made, preview, stage, source=source.name)
 
     def _resolve_disks(self, vm: str) -> None:
         """Replace the names of disks in `devices` with their device numbers, if the VM exists."""
@@ -113,12 +117,20 @@ class InPlaceRestore:
                 f"this transfer with `vmpool vm destroy {vms.get_uuid(staging)} --disks`"
             )
 
-    def _run(self, vm: str, point: str, preview: list[StringMap], stage: Callable[[], str]) -> None:
+    def _run(
+        self,
+        vm: str,
+        point: str,
+        preview: list[StringMap],
+        stage: Callable[[], str],
+        *,
+        source: str,
+    ) -> None:
         """Confirm the restore, `stage` it unless an earlier run has, and complete it."""
         vms, seen = api(self.client).VM, set[str]()
         name = vms.get_name_label(vm)
         resume = f"{name} is unchanged. Repeat the command to complete the restore"
-        if not (staging := self._find_staged(vm, point)):
+        if not (staging := self._find_staged(vm, point, source)):
             firmware = "" if self.devices else " Any TPM state and UEFI variables are restored too."
             confirm(
                 f"This restores {name} to its backup of {point}. {_describe(preview)}{firmware} "
@@ -149,12 +161,14 @@ class InPlaceRestore:
         )
         self._report(vm, snapshot.value)
 
-    def _find_staged(self, vm: str, point: str) -> str:
+    def _find_staged(self, vm: str, point: str, source: str) -> str:
         """Return the VM's usable staging VM for this request, or ""."""
+        wanted = point, ",".join(self.devices), request_id(source, self.sr)
         for ref in api(self.client).VM.get_staging_VMs(vm):
             with suppress(ApiError):
                 staged = api(self.client).VM.get_staged_restore(ref)
-                if (staged["restore_point"], staged["devices"]) == (point, ",".join(self.devices)):
+                request = api(self.client).VM.get_other_config(ref).get(RESTORE_REQUEST)
+                if (staged["restore_point"], staged["devices"], request) == wanted:
                     api(self.client).VM.preview_complete_restore(ref)
                     return ref
         return ""

@@ -13,6 +13,7 @@ from tests.support.simulated_client import SimulatedClient
 from vmpool.backup.restore import in_place
 from vmpool.backup.store.description import Backup, Disk
 from vmpool.cli.backup import restore_in_place
+from vmpool.client.errors import Interrupted
 from vmpool.client.output.render import Terminal
 
 
@@ -64,6 +65,22 @@ def restores(monkeypatch: pytest.MonkeyPatch) -> Iterator[Restores]:
             vbds=cast("Any", vbds),
         )
         yield Restores(client, backup)
+
+
+def test_an_interrupted_restore_is_continued_only_for_the_same_store_and_sr(
+    restores: Restores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object, **_options: object) -> None:
+        raise Interrupted("nothing was swapped")
+
+    monkeypatch.setattr(restore_in_place, "run_task", interrupt)
+    for store in ("/first", "/first", "/second"):
+        with pytest.raises(Interrupted):
+            restores.run(store)
+    assert restores.transfers == ["/first", "/second"]
+    with pytest.raises(Interrupted):
+        restores.run("/second", restores.client.teams.pool.sr)
+    assert restores.transfers == ["/first", "/second", "/second"]
 
 
 def test_a_disk_that_was_attached_again_is_no_later_disk(restores: Restores) -> None:

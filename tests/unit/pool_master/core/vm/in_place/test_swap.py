@@ -148,7 +148,9 @@ def test_the_name_of_a_disk_never_selects_another_disk(
     )
     command._resolve_disks(teams.web)
     with pytest.raises(Refused, match="is now disk 3") if is_renumbered else nullcontext():
-        command._run(teams.web, POINT, [], lambda: stage(teams, backup, *command.devices))
+        command._run(
+            teams.web, POINT, [], lambda: stage(teams, backup, *command.devices), source=""
+        )
     assert teams.pool.record("VDI", logs)["location"] == image
     if is_renumbered:  # No other disk has its former number.
         assert call("VM.plan_restore", teams.web, backup, ["1"])[0]["replaces"] == data
