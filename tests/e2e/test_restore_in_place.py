@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, Final
 
 import pytest
@@ -54,12 +55,14 @@ class Guest:
 
     def _read(self, vdi: str) -> str:
         def export() -> bytes:
-            try:
-                path, content = transfers.EXPORT_PATH, BytesIO()
-                transfers.receive(self.client, path, content, lambda *_: None, vdi=vdi)
-            except ApiError:  # A merge uses the disk.
-                return b""
-            return content.getvalue()
+            with TemporaryFile() as file:  # Unlike a BytesIO, it grows over zeros at the end.
+                try:
+                    path = transfers.EXPORT_PATH
+                    transfers.receive(self.client, path, file, lambda *_: None, vdi=vdi)
+                except ApiError:  # A merge uses the disk.
+                    return b""
+                file.seek(0)
+                return file.read()
 
         words = {OLD: "old", NEW: "new", bytes(len(NEW)): "empty"}
         return words.get(until(export, what="the disk is idle"), "damaged")
