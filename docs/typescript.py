@@ -8,6 +8,7 @@ from typing import Final
 from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES, method_table
 from pool_master.core.api.empty_classes import EMPTY_CLASSES
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, Kind, WireType
+from shared.xenapi.wording import FIELD_LABELS, describe_field
 
 DIRECTORY: Final = Path("ui/src/api/generated")
 _HEADER: Final = (
@@ -52,6 +53,12 @@ def typescript_files() -> dict[Path, str]:
             'import type { Enums, Records, Ref } from "./records";\n',
             "/** The parameters and the result of each method, and whether it has an Async form. */",
             *("export interface Methods {", *methods, "}"),
+        ),
+        DIRECTORY / "labels.ts": _module(
+            "/** The words for the fields that an error can name. */",
+            "export const FIELD_LABELS: Record<string, string> = {",
+            *(f"  {x}: {json.dumps(describe_field(x))}," for x in FIELD_LABELS if "_" in x),
+            "};",
         ),
     }
 

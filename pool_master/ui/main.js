@@ -1,1 +1,1 @@
-import"./chunk-K23EIOZZ.js";
+import"./chunk-FONN7AXM.js";

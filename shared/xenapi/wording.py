@@ -37,7 +37,7 @@ _VBD: Final = re.compile(r"(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])")
 # The record or map that contains a field or setting, which may itself be in a record.
 _CONTAINER: Final = re.compile(r"^(?:record\.)?(?:other_config:)?")
 # The names of fields. Any other field is shown with spaces in place of its underscores.
-_FIELD_LABELS: Final = {
+FIELD_LABELS: Final = {
     "name_label": "name",
     "name_description": "description",
     "affinity": "preferred host",
@@ -80,7 +80,7 @@ _FIELD_LABELS: Final = {
     "platform": "platform option",
     "other_config": "setting",
 }
-# The names of whole maps, where _FIELD_LABELS has the words before a key.
+# The names of whole maps, where FIELD_LABELS has the words before a key.
 _MAP_LABELS: Final = {"blocked_operations": "list of blocks", "other_config": "list of settings"}
 _NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|\d{5}| bytes|SR_|_MEMORY|VDI_")
 
@@ -105,12 +105,12 @@ def describe_field(path: str) -> str:
     if name.rpartition(".")[2] == "virtual_size":
         return "the disk size"
     # A name without an underscore is already a word, and may be the key of a setting.
-    return describe_setting(name) if "_" in name and name in _FIELD_LABELS else name
+    return describe_setting(name) if "_" in name and name in FIELD_LABELS else name
 
 
 def describe_setting(field: str, key: str = "") -> str:
     """Return the words for a field, or for a key of a map field, such as "the boot option order"."""
-    label = _FIELD_LABELS.get(field) or field.replace("_", " ")
+    label = FIELD_LABELS.get(field) or field.replace("_", " ")
     return f"the {label} {key}" if key else f"the {_MAP_LABELS.get(field, label)}"
 
 

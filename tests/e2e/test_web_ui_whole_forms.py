@@ -185,7 +185,7 @@ def test_a_corrected_edit_is_saved_but_does_not_undo_another_users_change(bench:
 
     bench.enter(form, {"cpus": "2"})
     form.get_by_role("button", name="Save").click()
-    form.get_by_text("name_description has changed since").wait_for()
+    form.get_by_text("the description has changed since").wait_for()
     assert xenapi.VM.get_blocked_operations(vm) == {"destroy": "on"}
 
     bench.enter(form, {"description": ""})

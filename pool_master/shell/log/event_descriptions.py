@@ -19,6 +19,7 @@ from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_clock
 from shared.xenapi.advice import describe_error
 from shared.xenapi.validation import Report
+from shared.xenapi.vm_keys import DELETION_PROTECTION
 from shared.xenapi.wording import describe_setting, readable
 
 NameResolver = Callable[[str], str]
@@ -681,6 +682,11 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
 
     def change(key: str, before: Any, after: Any) -> str:
         setting = f"{describe_setting(field, truncate(key))} of {owner}"
+        if (field, key) == ("blocked_operations", "destroy") and after in {
+            None,
+            DELETION_PROTECTION,
+        }:
+            return f"deletion protection was turned {'on' if after else 'off'} for {owner}"
         if field == "blocked_operations" and key:  # The value is the reason for the block.
             before, after = (x if x is None else f'"{truncate(x)}"' for x in (before, after))
         return _describe_change(setting, before, after, name_of)

@@ -1,5 +1,6 @@
 // Converts XenAPI errors to messages that say what failed and what to do next.
 
+import { FIELD_LABELS } from "./generated/labels";
 import { records } from "./live";
 import { ApiError, loginRefusalOf, NULL_REF, UnreachableError } from "./xenapi";
 import { formatBytes, nameOf } from "../model/view";
@@ -12,7 +13,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   CANNOT_CONTACT_HOST: "Host {0} is not responding.",
   CANNOT_EVACUATE_HOST: "The host cannot be evacuated: {0}.",
   CONCURRENT_CHANGE:
-    "Nothing was saved, because {1} has changed since you opened this form. Close it, and open it again.",
+    "Nothing was saved, because {1:field} has changed since you opened this form. Close it, and open it again.",
   DEFAULT_SR_NOT_FOUND:
     "The pool has no default storage for new disks. Add storage in the Storage view.",
   DEVICE_DETACH_TIMEOUT:
@@ -140,16 +141,10 @@ const PAIRED =
   /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
 const LOWER_BOUND = /\b[1-9]\d{0,3}(?= to \d{6,20} bytes)/g;
 const DECIMALS_MAX = 16;
-const LABELS = {
-  name_label: "the name",
-  name_description: "the description",
-  security_groups: "the list of security groups",
-  default_security_groups: "the list of default security groups",
-};
 
 function describeField(path: string): string {
   const name = path.replace(/^(?:record\.)?(?:other_config:)?/, "");
-  return lookUp(LABELS, name) ?? name;
+  return lookUp(FIELD_LABELS, name) ?? name;
 }
 
 /** Return a text from the pool with names for references, units for sizes, and "drive" for "VBD". */

@@ -164,6 +164,14 @@ def test_a_change_of_the_machines_names_those_that_have_joined_or_left():
     )
 
 
+def test_deletion_protection_is_called_by_its_name(teams):
+    block = teams.web, "destroy"
+    assert [
+        *headlines(teams, "VM.add_to_blocked_operations", *block, "deletion protection is on"),
+        *headlines(teams, "VM.remove_from_blocked_operations", *block),
+    ] == [f"deletion protection was turned {x} for web" for x in ("on", "off")]
+
+
 def test_a_changed_rule_is_named_however_many_rules_its_group_has(teams):
     rules = [f"in tcp {port},443" for port in range(10, 30)]
     group = teams.pool.call("security_group.create", {"name_label": "shop", "rules": rules})

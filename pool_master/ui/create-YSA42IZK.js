@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-7AFXSW7M.js";import"./chunk-U7JMVHPD.js";import"./chunk-4SNW2MKS.js";import"./chunk-QJB4A3N5.js";import"./chunk-33RTHLZY.js";import"./chunk-4DZRGVHM.js";import"./chunk-2Y5IPYAY.js";import"./chunk-K23EIOZZ.js";export{o as CreateVm,m as images,r as isos};

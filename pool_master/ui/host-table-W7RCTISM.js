@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-GSV54EBU.js";import"./chunk-4R2MVUPE.js";import"./chunk-WHCTFFHE.js";import"./chunk-76GMZCXK.js";import"./chunk-PYLKRV2R.js";import"./chunk-HGGETEO3.js";import"./chunk-K23EIOZZ.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-S7WGR2SM.js";import"./chunk-BEHTZGGQ.js";import"./chunk-MJCTHNU3.js";import"./chunk-33RTHLZY.js";import"./chunk-4DZRGVHM.js";import"./chunk-K23EIOZZ.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
