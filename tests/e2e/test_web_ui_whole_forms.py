@@ -28,6 +28,7 @@ _ENTER: Final = """(control, value) => {
   if (control.options && ![...control.options].some((each) => each.value === value))
     control.add(new Option(value, value));
   control.value = value;
+  if (control.name === "security-group") control.checked = true;
   for (const type of ["input", "change"]) control.dispatchEvent(new Event(type, { bubbles: true }));
 }"""
 _SUBMIT_TWICE: Final = "(form) => { form.requestSubmit(); form.requestSubmit(); }"

@@ -82,7 +82,12 @@ CASES: Final = {
         ("rules", "in tcp 99999"),
         {"description": "edited", "rules": "in tcp 80"},
     ),
-    "default-groups": Case("view=networks", ("Default security groups of internal",), ("", "")),
+    "default-groups": Case(
+        "view=networks",
+        ("Default security groups of internal",),
+        ("security-group", "unknown"),
+        {"security-group": "web"},
+    ),
     "dialog": Case(
         "view=networks", ("Rename network internal",), ("input", TOO_LONG), {"input": "inside"}
     ),
