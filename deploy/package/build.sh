@@ -141,8 +141,8 @@ Section: admin
 Priority: optional
 Maintainer: The vmpool developers
 Depends: libgcc-s1, libstdc++6, libcrypt1, libvirt0, iproute2, nftables, passwd, ca-certificates, gpgv, tzdata
-Recommends: libvirt-daemon-system, apparmor, bubblewrap, dnsmasq-base, nfs-common, qemu-system-x86, qemu-utils, ovmf, grub-pc-bin, swtpm-tools, smartmontools, wireguard-tools, restic, fuse3, chrony | time-daemon
-Suggests: python3-guestfs, virt-v2v, nbdkit, ceph-common, lvm2, open-iscsi, multipath-tools, sg3-utils
+Recommends: libvirt-daemon-system, apparmor, bubblewrap, dnsmasq-base, nfs-common, qemu-system-x86, qemu-utils, ovmf, grub-pc-bin, swtpm-tools, smartmontools, restic, fuse3, chrony | time-daemon
+Suggests: python3-guestfs, virt-v2v, nbdkit, ceph-common, lvm2, open-iscsi, multipath-tools, sg3-utils, wireguard-tools
 Description: pool manager for libvirt hosts with a XenAPI-compatible API
  Starts, migrates, suspends and clones VMs on a pool of hosts, and restarts them
  on another host if their host fails. \`vmpool pool init\` creates a pool, and

@@ -19,6 +19,10 @@ PRIVATE_NETWORKS: Final = "private-networks"
 COPIED_CONNECTIONS_MAX: Final = 32_768
 # WireGuard over IPv6 adds 80 bytes to a frame, and VXLAN with its Ethernet header 50.
 PRIVATE_MTU_DEFAULT: Final = 1_370
+# vmpool's package only suggests this one, which recommends a kernel.
+INSTALL_WIREGUARD: Final = (
+    "run `apt-get install --no-install-recommends wireguard-tools`, and restart its agent"
+)
 TUNNEL_PORT: Final = 7463
 TUNNEL_IDS: Final = range(1, 1 << 24)
 

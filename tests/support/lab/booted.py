@@ -26,7 +26,7 @@ from tests.support.pool import until
 
 GUESTS_AND_SSH: Final = (
     *("qemu-system-x86", "qemu-utils", "ovmf", "grub-pc-bin", "swtpm-tools", "nftables"),
-    "openssh-server",
+    *("smartmontools", "openssh-server"),
 )
 CONTROL_GROUPS: Final = Path("/sys/fs/cgroup")
 # If the test machine does not run systemd, each lab machine needs its own cgroups.

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
+from shared.protocol.guest_networks import INSTALL_WIREGUARD
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.interfaces import NO_TAG, carrier_pif, wait_until_connected, wait_until_deleted
 from vmpool.client.lookup import find
@@ -147,9 +148,7 @@ def create(
         lacking = wait_until_connected(client, network)
         if private:
             _, unable = _private_hosts(client.call("host.get_all_records"))
-            lacking = dict.fromkeys(
-                unable, "update it, install wireguard-tools, and restart its agent"
-            )
+            lacking = dict.fromkeys(unable, f"update it, and {INSTALL_WIREGUARD}")
         uuid = client.call("network.get_uuid", network)
     terminal.print_json({"ref": network, "uuid": uuid, "unconnected_hosts": [*lacking]})
     terminal.print_text(f"Created network {name}.")

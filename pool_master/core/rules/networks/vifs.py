@@ -17,7 +17,7 @@ from pool_master.core.state.task import NicSettings
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import MTU_RANGE
-from shared.protocol.guest_networks import PRIVATE_NETWORKS, SECURITY_GROUPS
+from shared.protocol.guest_networks import INSTALL_WIREGUARD, PRIVATE_NETWORKS, SECURITY_GROUPS
 from shared.protocol.messages import NicConfig
 from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
 from shared.xenapi.errors import VmIncompatibleWithThisHost, VmRequiresNetwork, XenApiError
@@ -40,7 +40,8 @@ DEVICES: Final = tuple(str(number) for number in range(16))
 VIF_LOCK_ROLE: Final = Role.POOL_OPERATOR
 _ATTACHED_PIFS: Final = Index[Pif]("pifs", lambda x: x.currently_attached and (x.host, x.network))
 NO_PRIVATE_NETWORKS: Final = (
-    "that needs this version of vmpool, wireguard-tools, and a kernel with WireGuard and VXLAN"
+    "that needs this version of vmpool, and a kernel with WireGuard and VXLAN. On the host, "
+    f"{INSTALL_WIREGUARD}"
 )
 _NO_SECURITY_GROUPS: Final = (
     "the host cannot enforce security groups, which need this version of vmpool, and a kernel that"
