@@ -29,6 +29,7 @@ from pool_master.core.state.ha.downtime import Downtime
 from pool_master.core.state.ha.forecast import ForecastState
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostMetrics, RecordedCondition
+from pool_master.core.state.packages import MachinePackages
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import BackupScheduleState
@@ -61,6 +62,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
         "busy_changed_us",
         "load_outdated_until_us",
     ),
+    MachinePackages: ("reported_at", "security_since"),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due", "access_since"),
     PendingComparison: ("due",),
