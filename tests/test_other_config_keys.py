@@ -36,6 +36,9 @@ USER_KEYS: Final = {
     "cloud-init": "selects only a new clone's own copy of a disk, which the caller may delete",
     "seed-check": "guards only against addresses that the guest could use in its network anyway",
     "destroy_at_end": "has the effect of task.destroy, which the task's owner may call",
+    "restore-request": "decides only whether a staged restore of this VM is transferred again",
+    "restored-disk": "only offers this disk for a confirmed restore, whose snapshot keeps it",
+    "vmpool.scrubbing": "on a scrub's own task, only postpones the prune of one VM",
     "uploads": "only lets the task's owner create a disk, with that user's rights",
     "uploads_complete": "only continues an installation that the writer may also cancel",
 }

@@ -354,7 +354,7 @@ def test_only_the_copy_for_a_boot_test_has_no_security_groups(
     store.initialize()
     group, (vif,) = xenapi.security_group.create({"name_label": "kept"}), xenapi.VM.get_VIFs(vm)
     xenapi.VIF.set_security_groups(vif, ["kept"])
-    backup, groups = back_up(client, progress, vm, store), []
+    backup, groups = back_up(client, progress, vm, store), list[list[str]]()
     for purpose in (JobPurpose.RESTORE, JobPurpose.BOOT_TEST):
         copy = restore(
             client,

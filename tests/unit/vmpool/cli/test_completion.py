@@ -23,7 +23,7 @@ PLAIN_VALUES = {
     *("REASON", "REGEX", "REPOSITORY", "SCSI_ID", "SELECTOR", "SERVER:/PATH", "SERVER:/PATH|DIR"),
     *("SHELL", "SIZE", "STATE", "TARGET", "TEXT", "TIME", "TYPE", "URL", "URLS", "UUID", "VERB"),
     *("CIDR", "IP", "SUM", "NIC=NAME", "NIC=ADDRESS", "windows|linux"),
-    *("SERVER", "SHA256", "PATTERN", "DATASTORE=PATH"),
+    *("SERVER", "SHA256", "PATTERN", "DATASTORE=PATH", "RULE"),
     *("ZONE", "bios|uefi", "migrate|suspend|shutdown", "WORDS"),
 }
 # The parameters for a new name, or for a name outside the pool. --name is always one of them, and so

@@ -97,7 +97,7 @@ class FakePool(PoolClient):
     def _task(self, method: str) -> Any:
         if method != "event.from":
             return ""
-        record = {"uuid": "task-uuid", "progress": 1.0, **self.task_end}
+        record = {"uuid": "task-uuid", "name_label": "", "progress": 1.0, **self.task_end}
         return {"token": "1", "events": [{"operation": "add", "snapshot": record}]}
 
 
