@@ -1,1 +1,1 @@
-import"./chunk-FONN7AXM.js";
+import"./chunk-4ZYIMAZN.js";

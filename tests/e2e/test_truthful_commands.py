@@ -167,7 +167,7 @@ def test_an_export_that_is_closed_early_is_not_listed_as_failed(pool, xenapi, ne
 def test_a_disk_that_is_smaller_than_its_image_is_refused(pool, xenapi, new_vm):
     new_vm("roomy", "--template", disk="40MiB")
     refused = said(pool, "vm", "create", "tight", "--image", "roomy", "--disk", "10MiB", code=1)
-    assert re.search("disk size.*10 MiB", refused)
+    assert re.search("10 MiB.*at least 40 MiB", refused)
     assert not xenapi.VM.get_by_name_label("tight")
 
 
@@ -221,12 +221,19 @@ def test_an_error_names_a_field_as_the_user_knows_it(pool):
     assert not re.search(r"record\.|name_label|other.config", blank + rate)
 
 
-def test_the_failover_plan_names_a_local_disk(pool, xenapi, homes, new_vm):
+@needs_browser
+def test_the_failover_plan_names_a_local_disk(page, pool, xenapi, homes, new_vm):
     vm = new_vm("tied", "--sr", homes["host1"])
     vmpool(pool, "vm", "start", "tied")
     xenapi.VM.set_ha_restart_priority(vm, "restart")
     (move,) = json_output(pool, "ha", "plan", "--kill", "host1")["moves"]
     assert re.search("cannot access own.* with tied disk", move["reason"])
+    open_view(page, "Hosts").get_by_role("link", name="host1", exact=True).first.click()
+    page.get_by_role("complementary").get_by_role("button", name="More").click()
+    page.get_by_role("button", name="Preview failover").click()
+    page.get_by_text(re.compile("cannot access own.* with tied disk")).first.wait_for(
+        timeout=20_000
+    )
 
 
 def test_the_data_of_a_cloned_template_is_counted_once(embedded_pool):

@@ -256,7 +256,8 @@ def test_the_checklist_keeps_its_open_steps_after_the_first_vm(
         checklist = region(page, "Getting started")
         checklist.get_by_text("2 of 9 done").wait_for()
 
-        xenapi.pool.add_to_other_config(xenapi.pool.get_all()[0], "mail-destination", "a@b.test")
+        for key, value in (("ssmtp-mailhub", "127.0.0.1:1"), ("mail-destination", "a@b.test")):
+            xenapi.pool.add_to_other_config(xenapi.pool.get_all()[0], key, value)
         step = checklist.get_by_role("listitem").filter(has_text="Send alerts by email")
         step.get_by_role("img", name="Done").wait_for()
         checklist.get_by_role("button", name="Create VM").click()

@@ -222,7 +222,7 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
     Object.entries(result).map(([vm, { host, reason, error_code, awaits_confirmation }]) => {
       const problem =
         lookUp(RESTART_PROBLEMS, error_code ?? "") ??
-        "No other host can run this VM. Select the VM and click Explain for details.";
+        `No other host can run this VM${reason ? `: ${reason}` : ""}.`;
       const delay = awaits_confirmation
         ? "only after you declare its current host dead, because the pool cannot fence " +
           "that host without a working fence agent"

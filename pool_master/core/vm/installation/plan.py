@@ -30,6 +30,7 @@ from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import STRING, fields_of, map_of, set_of
 from pool_master.core.schema.marshal import assert_storable, from_wire
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.storage.vdi import validate_disk_size
 from pool_master.core.vm.cloning import parse_template_disks, sr_for_template_disk
@@ -371,11 +372,17 @@ def _overridden(
 def _size_of(pool: Pool, field: str, entry: DiskEntry) -> int:
     """Return the requested size of a new disk, or 0. A copy cannot be smaller than its source."""
     size, source = entry.virtual_size or 0, pool.vdis.get(VdiRef(entry.source))
-    if source and 0 < size < source.config.virtual_size:
+    if source:
+        assert_fits(field, size, source)
+    return size
+
+
+def assert_fits(field: str, size: int, source: Vdi) -> None:
+    """Refuse a size other than 0 that is too small for a copy of `source`."""
+    if 0 < size < source.config.virtual_size:
         needed = format_size(source.config.virtual_size)
         reason = f"the image {source.config.name_label} needs a disk of at least {needed}"
         raise ValueNotSupported(f"{field}.virtual_size", format_size(size), reason)
-    return size
 
 
 def _plan_new_disks(

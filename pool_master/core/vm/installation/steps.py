@@ -47,7 +47,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import VmConfig
 from pool_master.core.vm.cloning import DISKS_KEY
 from pool_master.core.vm.installation.login import login_calls, seed_vbd
-from pool_master.core.vm.installation.plan import RECORD, SEED, NewDisk, Plan
+from pool_master.core.vm.installation.plan import RECORD, SEED, NewDisk, Plan, assert_fits
 from pool_master.core.vm.installation.request import VifEntry, naming_field
 from shared.xenapi.boot_entries import default_boot_entries
 from shared.xenapi.enums import VbdType, VmOperation
@@ -191,6 +191,7 @@ def _change_cloned_disk(plan: Plan, device: str, calls: Calls) -> None:
         if vbd.config.userdevice == device and entry.name_label:
             calls.call(field, "VDI.set_name_label", vbd.config.VDI, entry.name_label)
         if vbd.config.userdevice == device and entry.virtual_size is not None:
+            assert_fits(field, entry.virtual_size, vdi_of(calls.pool, vbd.config.VDI))
             calls.call(field, "VDI.resize", vbd.config.VDI, entry.virtual_size)
 
 

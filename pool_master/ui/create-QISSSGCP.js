@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-SKQKDVCI.js";import"./chunk-6BI7Z4YK.js";import"./chunk-QN5MKCJH.js";import"./chunk-F6ANNSQK.js";import"./chunk-LE7NWMSP.js";import"./chunk-JJFLOQQO.js";import"./chunk-AV3GRMQG.js";import"./chunk-FONN7AXM.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-I25HT6VS.js";import"./chunk-ODE2D4DX.js";import"./chunk-YPRSSNCA.js";import"./chunk-76GMZCXK.js";import"./chunk-7UOZUWMO.js";import"./chunk-HGGETEO3.js";import"./chunk-FONN7AXM.js";export{o as HostTable};

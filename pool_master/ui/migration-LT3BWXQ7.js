@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-5YTWQYB7.js";import"./chunk-EATMQIW4.js";import"./chunk-ZNPBMOT4.js";import"./chunk-LE7NWMSP.js";import"./chunk-JJFLOQQO.js";import"./chunk-FONN7AXM.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
