@@ -93,6 +93,7 @@ def test_a_pin_that_only_the_pool_knows_protects_a_backup_from_commands_with_fro
     assert store.backups() == [last]
 
 
+@pytest.mark.nightly
 def test_a_confirmation_counts_the_backups_that_the_pool_has_not_seen_yet(
     site: RunningPool, api: Any, store: Store
 ) -> None:
@@ -126,6 +127,7 @@ def test_a_confirmation_says_so_if_the_store_cannot_be_read(
     assert "up to" not in text
 
 
+@pytest.mark.nightly
 def test_restore_all_leaves_out_deleted_vms_and_fails_until_the_user_decides(
     site: RunningPool, api: Any, store: Store
 ) -> None:
@@ -179,6 +181,7 @@ def test_concurrent_runs_of_restore_all_restore_each_vm_once(
     assert Counter(x for x in labels if x.startswith("twice")) == dict.fromkeys(names, 1)
 
 
+@pytest.mark.nightly
 def test_the_backups_of_a_vm_that_has_lost_a_disk_do_not_replace_the_last_complete_one(
     site: RunningPool, api: Any, store: Store, tmp_path: Path
 ) -> None:

@@ -40,14 +40,13 @@ FIRST: Final = int(os.environ.get("VMPOOL_SIM_FIRST", "1"))
 ONE: Final = os.environ.get("VMPOOL_SIM_SEED")
 BATCH: Final = 3
 ENOUGH: Final = 200
-NEWEST: Final = 1
 
 
 def failed_before() -> list[int]:
-    """Return the seeds that ever failed, or the newest of them where few are wanted."""
+    """Return the seeds that ever failed, or none where few are wanted."""
     lines = (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     seeds = [int(line.split("#")[0]) for line in lines if line.split("#")[0].strip()]
-    return seeds if SEEDS >= ENOUGH else seeds[-NEWEST:]
+    return seeds if SEEDS >= ENOUGH else []
 
 
 def batches() -> list[tuple[int, ...]]:
