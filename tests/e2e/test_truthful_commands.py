@@ -127,7 +127,7 @@ def test_the_deletion_of_a_vlan_names_its_network(pool):
     assert all("the network guests" in line for line in lines)
     tasks = vmpool(pool, "task", "list").stdout.splitlines()
     *_, last = (line for line in tasks if line[:1].strip())  # steps are indented
-    assert re.search("network guests.*delet|Delete the network guests", last)
+    assert re.search("network guests.*(deleted|deletion)|Delete the network guests", last)
 
 
 def test_a_replica_on_shared_storage_is_located_by_its_sr(pool, new_vm, homes):
