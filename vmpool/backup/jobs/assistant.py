@@ -21,6 +21,7 @@ from vmpool.backup.jobs.processes import OnProgress, run_in_processes
 from vmpool.backup.jobs.run import BackupRun, preload_engine
 from vmpool.backup.jobs.scheduled_prune import VmPruner
 from vmpool.backup.store.directory import Store
+from vmpool.backup.targets.restic import discard_unused_caches
 from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.schedule_secrets import apply_secrets
 from vmpool.client.api import api
@@ -41,6 +42,7 @@ def assist(pool: Target, job: BackupTargetJob) -> None:
     with open_worker(pool, job) as worker, ExitStack() as stack:
         if job.target.startswith("s3:"):
             apply_secrets(api(worker.client).pool.get_backup_secrets(job.schedule, job.target))
+            discard_unused_caches()
         identity = worker.target.identity
         if not _sees_coordinator(worker, job):
             raise BackupError(f"{worker.target.name} is not shared with the leader's machine")

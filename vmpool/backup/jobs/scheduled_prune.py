@@ -16,6 +16,7 @@ from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items
 from vmpool.backup.store.lock_files import PruneLock
 from vmpool.backup.store.locks import wait_for_lock
 from vmpool.backup.store.space import NoSpace, claim_directory
+from vmpool.backup.targets.restic import discard_unused_caches
 from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.view import StoreView
 from vmpool.client.api import api
@@ -62,6 +63,8 @@ def begin_s3_prune(
         lambda items: store.remove_from({store.shared: items}, view.reader),
         select=lambda item: store.repository_of(item) is store.shared,
     )
+    store.delete_empty_repositories()
+    discard_unused_caches()
     locks.enter_context(wait_for_lock(store.backup_lock))
     return VmPruner(store, schedule["target"], None, foreign_names(view), frozenset(unverified))
 

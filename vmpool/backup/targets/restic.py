@@ -69,6 +69,8 @@ REASON_CHARACTERS_MAX: Final = 200
 # restic's cache grows with the repository, and is usually on the disk of the event log. It is used
 # only while this much space, or a quarter of the file system, is free.
 CACHE_FREE_BYTES_MIN: Final = 16 << 30
+# The same as restic's own.
+CACHE_UNUSED_S_MAX: Final = 30 * 86_400
 # The cache of a process without a home directory, such as a systemd service.
 SERVICE_CACHE: Final = Path("/var/cache/vmpool/restic")
 # The start of restic's warning about a failed download, which it may then retry.
@@ -179,6 +181,18 @@ def discard_cache(repository: str) -> None:
     with wrap_os_error(f"restic's cache of {repository} cannot be emptied"):
         for file in _cache_directory(repository).glob(f"{name}/*/*/{'[0-9a-f]' * 64}"):
             file.unlink(missing_ok=True)
+
+
+def discard_unused_caches() -> None:
+    """Delete this machine's caches of the VMs' repositories that were not opened for a long time.
+
+    `restic prune --cleanup-cache` does that only beside the cache of the repository that it prunes.
+    """
+    for vm in (_cache_directory("") / VM_REPOSITORIES).glob("*/"):
+        with suppress(OSError):
+            used_at = max(x.stat().st_mtime for x in (vm, *vm.iterdir()))
+            if time.time() - used_at > CACHE_UNUSED_S_MAX:
+                shutil.rmtree(vm)
 
 
 def _repository_id(repository: str) -> str:

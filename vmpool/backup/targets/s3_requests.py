@@ -27,6 +27,7 @@ DEFAULT_REGION: Final = "us-east-1"
 # The errors that the functions of this module raise.
 REQUEST_ERRORS: Final = (OSError, ValueError, HTTPException)
 SUBDIRECTORY: Final = re.compile(r"<CommonPrefixes>\s*<Prefix>(?:[^<]*/)?([^</]+)/</Prefix>")
+_FILE: Final = re.compile(r"<Key>(?:[^<]*/)?([^</]+)</Key>")
 _NEXT_PAGE: Final = re.compile(r"<NextContinuationToken>([^<]+)<")
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 
@@ -45,6 +46,13 @@ def list_subdirectories(location: str) -> list[str]:
     return names
 
 
+def list_files(location: str) -> list[str]:
+    """Return the names of the objects directly below a location, or at least 1,000 of them."""
+    if not location.startswith("s3:"):
+        return [path.name for path in Path(location).glob("*") if path.is_file()]
+    return _FILE.findall(list_objects(location))
+
+
 def list_objects(location: str, token: str = "") -> str:
     """Return a page of the server's XML listing of the objects and directories at a location."""
     bucket_url, path = _split(location)
@@ -60,7 +68,16 @@ def put_object(location: str, content: bytes) -> None:
         write_atomically(Path(location), content)
         return
     bucket_url, path = _split(location)
-    _send(f"{bucket_url}/{quote(path)}", content)
+    _send(f"{bucket_url}/{quote(path)}", "PUT", content)
+
+
+def delete_object(location: str) -> None:
+    """Delete the object at a location, if it exists."""
+    if not location.startswith("s3:"):
+        Path(location).unlink(missing_ok=True)
+        return
+    bucket_url, path = _split(location)
+    _send(f"{bucket_url}/{quote(path)}", "DELETE")
 
 
 def _split(location: str) -> tuple[str, str]:
@@ -71,8 +88,8 @@ def _split(location: str) -> tuple[str, str]:
     return f"{parts.scheme}://{parts.netloc}/{quote(bucket)}", path
 
 
-def _send(url: str, content: bytes | None = None) -> str:
-    """Send a GET request, or a PUT request with `content`, and return the response's body."""
+def _send(url: str, method: str = "GET", content: bytes | None = None) -> str:
+    """Send a request, and return the response's body."""
     from urllib.error import HTTPError
     from urllib.request import Request
 
@@ -82,9 +99,8 @@ def _send(url: str, content: bytes | None = None) -> str:
     context = outside_context(os.environ.get("RESTIC_CACERT", ""))
 
     def fetch(url: str, region: str) -> str:
-        method = "GET" if content is None else "PUT"
         request = Request(url, content, method=method)  # noqa: S310 - the scheme is http or https
-        for name, value in signed_headers(url, region, datetime.now(UTC), content).items():
+        for name, value in signed_headers(url, region, datetime.now(UTC), method, content).items():
             request.add_unredirected_header(name, value)
         with url_opener(None, context).open(request, timeout=REQUEST_TIMEOUT_S) as response:
             return str(response.read(RESPONSE_BYTES_MAX).decode(errors="replace"))
@@ -107,18 +123,18 @@ def _send(url: str, content: bytes | None = None) -> str:
 
 
 def signed_headers(
-    url: str, region: str, now: datetime, content: bytes | None = None
+    url: str, region: str, now: datetime, method: str = "GET", content: bytes | None = None
 ) -> dict[str, str]:
-    """Return the headers that authenticate a GET request, or a PUT request with `content`.
+    """Return the headers that authenticate a request.
 
     The query of `url` must be canonical: sorted by name, and percent-encoded.
     """
     parts, timestamp = urlsplit(url), f"{now:%Y%m%dT%H%M%SZ}"
-    method, headers, content_hash = "GET", {}, hashlib.sha256(content or b"").hexdigest()
+    headers, content_hash = dict[str, str](), hashlib.sha256(content or b"").hexdigest()
     if content is not None:
         # A bucket with object lock requires the MD5 hash.
         md5 = base64.b64encode(hashlib.md5(content, usedforsecurity=False).digest()).decode()
-        method, headers = "PUT", {"content-md5": md5, "content-type": "application/octet-stream"}
+        headers = {"content-md5": md5, "content-type": "application/octet-stream"}
     headers |= {"host": parts.netloc, "x-amz-content-sha256": content_hash, "x-amz-date": timestamp}
     if token := os.environ.get("AWS_SESSION_TOKEN"):
         headers["x-amz-security-token"] = token

@@ -17,7 +17,7 @@ See docs/design/backups.md#s3.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +29,7 @@ from vmpool.backup.store.listing import Item, Listing, Problem, build_listing
 from vmpool.backup.store.ownership import Owner, Takeover, last_takeover, next_takeover
 from vmpool.backup.targets.bucket import Bucket, over_read_back_limit
 from vmpool.backup.targets.bucket_writer import BucketWriter
+from vmpool.backup.targets.empty_repositories import delete_if_empty
 from vmpool.backup.targets.restic import (
     NoRepository,
     Stalled,
@@ -36,6 +37,7 @@ from vmpool.backup.targets.restic import (
     run_restic,
     vm_password,
 )
+from vmpool.backup.targets.s3_requests import REQUEST_ERRORS
 from vmpool.backup.targets.vm_catalog import add_entry, find_unrecorded, find_vms_named
 from vmpool.backup.targets.vm_repository import VmRepository
 from vmpool.client.errors import OperationError
@@ -337,6 +339,19 @@ class S3Store:
         for backup in backups:
             groups.setdefault(self.repository_of(backup), []).append(backup)
         self.remove_from(groups, owner)
+        self.delete_empty_repositories({x.vm for x in backups})
+
+    def delete_empty_repositories(self, pruned: Collection[str] | None = None) -> None:
+        """Delete the own repositories without a backup: those of the VMs just `pruned`, or else all.
+
+        This is left to the next scheduled run during a backup on this machine, or after an error.
+        """
+        own = (x for vm, x in self._own.items() if pruned is None or vm in pruned)
+        for each in [x for x in own if not (x.names_of(x.vm) or self.shared.names_of(x.vm))]:
+            with suppress(OperationError, *REQUEST_ERRORS), self._staging.backup_lock([each.vm]):
+                if delete_if_empty(self.shared, each, was_pruned=pruned is not None):
+                    del self._own[each.vm]
+                    self._lost.discard(each.vm)
 
     def remove_from(
         self, groups: Mapping[Bucket, Sequence[Backup | Item]], owner: Owner | None

@@ -47,7 +47,8 @@ class VmRepository(Bucket):
     def __init__(self, shared: Bucket, vm: str) -> None:
         super().__init__(f"{shared.name}/{VM_REPOSITORIES}/{vm}", shared.directory)
         self.vm, self._shared = vm, shared
-        self._local = Staging(shared.directory / _LOCAL_FILES / vm)
+        self.local_directory = shared.directory / _LOCAL_FILES / vm
+        self._local = Staging(self.local_directory)
 
     @override
     def initialize(self) -> None:
