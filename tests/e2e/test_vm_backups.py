@@ -472,6 +472,7 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
 ) -> None:
     (own,), store, uuid = xenapi.pool.get_all(), Store(tmp_path), xenapi.VM.get_uuid(vm)
     store.initialize()
+    earlier = messages(xenapi, "VM_BACKUP_ITEM_SKIPPED")  # The pool is shared with other tests.
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "next_backup_name", lambda *_: "2999-01-01T00-00-00Z")
         future = back_up(client, BackgroundProgress(), vm, store)
@@ -504,7 +505,7 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
     xenapi.VM_backup.delete(ref, [last.made])
     (point,) = restore_points_of(xenapi.VM_backup.get_record(ref))
     assert (point.made, point.pinned, point.checksums) == (future.made, True, True)
-    assert messages(xenapi, "VM_BACKUP_ITEM_SKIPPED") == []
+    assert messages(xenapi, "VM_BACKUP_ITEM_SKIPPED") == earlier
     assert messages(xenapi, "VM_BACKUP_DAMAGE_CLEARED")[-1].startswith("kept: ")
 
     xenapi.VM.set_name_label(vm, "renamed")
