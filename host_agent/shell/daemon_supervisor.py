@@ -10,6 +10,12 @@ Safety: a daemon that is merely slow responds eventually, uses the CPU or waits 
 alone. So is a daemon that may be waiting for stalled storage or for frozen guests. Its successor
 could not reconnect to those guests, and libvirt kills a guest to which it fails to reconnect.
 
+The restart comes 60 s after the condition began, and at most three times an hour. The agent first
+deletes the state of domains without a process, which the next libvirtd could never destroy. It
+touches only the libvirtd of its own network namespace, and by default only as an installed agent. A
+restart aborts migrations and suspends safely, and QEMU continues block jobs. A libvirtd that spins,
+or waits for a hung helper, needs `vmpool host recover`.
+
 See docs/design/host-health.md#a-hung-libvirtd.
 """
 

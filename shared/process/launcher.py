@@ -17,6 +17,10 @@ files. On that socket, the launcher responds with the PID, the agent sends the `
 child either reports an error or closes the socket with its exec. launcher_client.py is the other
 side. This file runs without the package, and imports only the standard library.
 
+A fork server would have to relay exit codes, and its death would end the tools. The launcher
+supports x86-64 and arm64, and elsewhere the agent forks. If the launcher and the watchdog both die
+during a stall, the host stops renewing its lease.
+
 See docs/design/host-health.md#stalled-storage.
 """
 

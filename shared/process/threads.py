@@ -10,6 +10,9 @@ limited number of threads, and further calls wait on the event loop.
 Safety: a thread counts against its partition until its call has returned, even if the caller has
 been cancelled. Retries after timeouts therefore cannot accumulate threads.
 
+TPM state has a thread for each VM, and no loop waits for a blocked SR. iSCSI sessions change one at
+a time, with timeouts, because SRs can share one.
+
 See docs/design/host-health.md#stalled-storage.
 """
 

@@ -226,7 +226,7 @@ class KillDomainWithoutPaths(Action, frozen=True, kw_only=True):
     A success confirms that the guest can never execute again, even if its process cannot exit yet.
     The result has an observation if the domain could not be removed.
 
-    See docs/design/storage-fencing.md#a-live-host-loses-its-storage.
+    See docs/design/leases-and-fencing.md#a-live-host-loses-its-storage.
     """
 
     ends_guest: ClassVar[bool] = True

@@ -5,9 +5,9 @@ requests, so a lost message needs no recovery. The response is the leader's comm
 the host may register, the keys that it must preempt, and the requests that are granted.
 
 For an SR in Ceph, the addresses of RBD clients take the place of keys
-(docs/design/storage-fencing.md#ceph).
+(docs/design/leases-and-fencing.md#ceph).
 
-See docs/design/storage-fencing.md#shared-luns.
+See docs/design/leases-and-fencing.md#shared-luns.
 """
 
 import re

@@ -3,6 +3,8 @@
 No decision of the pool depends on the value, but each report becomes a permanent event
 (docs/design/event-log.md#measurements). The value follows the arrival or departure of a guest
 immediately. The time between reports then doubles, up to REPORT_INTERVAL_S_MAX.
+
+Changes below 1/256 of the host's memory are never recorded.
 """
 
 import math

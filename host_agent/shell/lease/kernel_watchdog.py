@@ -11,6 +11,26 @@ Safety (docs/design/leases-and-fencing.md#the-kernel-watchdog):
 - Only the system service of the machine's real init process searches or loads a module.
 - A device is skipped if systemd is configured to use it, or unless it can be disarmed again.
 - A search that gets no answer from systemd changes nothing.
+
+Details of the search:
+
+- The agent searches every minute, because a driver may load late, and retries failed devices every
+  ten minutes. Each change is a takeover. It loads no hardware driver: some are blacklisted because
+  they misbehave.
+- It skips a device that cannot be disarmed (`nowayout`), that does not reset the machine (Intel
+  AMT), or that another program or systemd (`RuntimeWatchdogSec`) uses. systemd feeds its device
+  regardless of the lease. If that is the hardware's, the agent uses `softdog` beside it, and
+  otherwise reports a fault.
+- Opening a device arms it, so the watchdog keeps trying to disarm one that proves unusable. It
+  disables the pretimeout, at which `hpwdt` makes the kernel panic.
+- The agent searches only on a machine that is provably its own: as `vmpool-agent.service`, a child
+  of init, in init's namespaces and root directory. A container, a lab or a host without systemd
+  needs an explicit `watchdog_device`.
+- Without `CONFIG_WATCHDOG_SYSFS` it uses only `softdog`, and cannot see whether another program has
+  loaded that with `nowayout`. It never sees `soft_noboot`.
+
+`host.kernel_watchdog` stores the choice and its reason. `doctor` reads them from a file that the
+agent writes, and repeats no probe.
 """
 
 import math

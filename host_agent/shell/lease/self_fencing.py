@@ -23,6 +23,11 @@ agent journals the refusal until then, because its successor may get a grant tha
 
 Without file descriptors, the guests' processes cannot be found. The methods then raise OSError, and
 must be repeated. The watchdog has opened the processes in advance, and enforces the deadline.
+
+Each thread gets its own signal: Linux delivers a process's signal to one thread, which may be
+waiting for an NFS server while the virtual CPUs run on. The lease does not wait for the journal's
+record of a refusal. An agent whose host has guests connects to NATS in the background, and with
+frozen guests does not wait for libvirt. It inherits the watchdog's deadline.
 """
 
 import math

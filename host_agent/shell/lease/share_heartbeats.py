@@ -11,6 +11,9 @@ without one reads them. Any host that could restart the VM has mounted the same 
 Safety (I1): these heartbeats carry no promises, so they never let a guest run. They only decide
 whether a guest stays frozen or is killed, and are ignored until the host self-fences. Write access
 to one share therefore cannot cause split brain on another, or stop a running guest.
+
+The heartbeats are in `.vmpool-heartbeats`. Each host writes 4 KiB every 2 s while high availability
+is enabled.
 """
 
 import asyncio

@@ -27,6 +27,29 @@ Safety (docs/design/leases-and-fencing.md#the-watchdog-process):
 - The watchdog outlives its agent. It is terminated by its successor, and only when the successor
   has an order and has found all guests. Orders are acknowledged under the same condition.
 - The hardware watchdog is fed only at the main thread's request.
+
+Faults: the guests' pidfds are found in advance. If the watchdog cannot list all guests, it stops
+those that it knows. After 5 s it acknowledges no more orders, and lets the kernel watchdog expire
+at the deadline. If it cannot lock its memory, or raise its priority or its limit of files, it logs
+that and continues.
+
+A takeover has these steps:
+
+1. A new agent finds the watchdogs of its data directory in the process table, and reads the latest
+   order from memory files that they keep open. Only without one does it read the state file.
+2. It starts a successor, with that order already in the pipe.
+3. The successor finds the guests, enforces the deadline, and then kills its predecessors.
+4. The kernel watchdog stays armed, and the successor opens it. If the configuration no longer names
+   that device, the predecessor disarms it and exits instead.
+
+An agent replaces an unresponsive watchdog in the same way, and both get every order meanwhile. If
+that fails, the agent retries and requests no lease. An agent that finds a deadline but no watchdog
+starts one before it opens its journal or connects, because either may fail. systemd's file
+descriptor store could keep the order instead, but hosts need not have systemd.
+
+SIGTERM proves no shutdown, since an operator can send it too. After it, the watchdog disarms the
+device and exits only when the agent, libvirtd and all bound guests have exited. It cannot see
+simulated guests, and waits for their deadline.
 """
 
 import contextlib

@@ -4,6 +4,9 @@ A domain's statistics wait for its storage. There is therefore one thread for ea
 
 These calls also reveal a QEMU that hangs (docs/design/host-health.md#a-hung-qemu). Such a call
 never returns, so a spare thread reads the other guests of those SRs.
+
+`virDomainGetControlInfo` tells how long a query has waited. There are three spare threads. When all
+of them hang, further guests on those SRs go unchecked.
 """
 
 import asyncio

@@ -2,7 +2,7 @@
 
 A client is identified by its address, IP:PORT/NONCE, which is new each time an image is opened.
 
-See docs/design/storage-fencing.md#ceph.
+See docs/design/leases-and-fencing.md#ceph.
 """
 
 from collections.abc import Collection, Mapping, Sequence

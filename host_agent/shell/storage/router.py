@@ -35,7 +35,7 @@ class StorageRouter:
 
     `drivers` has a constructor for each driver. Its argument resolves the source of a copy, which
     may be in an SR of another type. With a `coordinator`, the images of SRs in Ceph are claimed
-    from the leader, and their writers are recorded (docs/design/storage-fencing.md#ceph).
+    from the leader, and their writers are recorded (docs/design/leases-and-fencing.md#ceph).
     """
 
     add_blocks = _route(Storage.add_blocks)

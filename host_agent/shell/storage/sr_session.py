@@ -14,7 +14,7 @@ Safety:
   read.
 - The host registers a key only on the leader's command, and only while it has a lease (I43).
 
-See docs/design/storage-fencing.md#shared-luns.
+See docs/design/leases-and-fencing.md#shared-luns.
 """
 
 import asyncio

@@ -9,6 +9,8 @@ Each stored time is of one of four kinds (docs/design/event-log.md#time):
   suspended. The exception is a step that exactly undoes a long step backwards.
 - A schedule mark is the last time for which a schedule ran. It must not stay in the future.
 - A date records what the clock showed. It never changes, and must not be used for ordering.
+
+A test requires such a rule for every stored time.
 """
 
 from dataclasses import dataclass

@@ -12,6 +12,12 @@ full HA timeout again when the postponement ends.
 
 Safety (I1, I12): only the time at which a host is declared dead changes, and only to a later one.
 Until then none of its VMs starts elsewhere, so its frozen guests may resume.
+
+The host could restart nothing if the throttle would hold the VMs back, or if it has lost their
+storage and they have no replicas. Hosts without a watchdog do not count for this. Meanwhile the
+host reports no time with leases, from which peers would infer a failover. A fence device that was
+unreachable gets the full timeout again too, since it may return before its host. If the leader's
+host can restart a VM, it must: it cannot tell a dead peer from a dead switch.
 """
 
 from collections.abc import Mapping

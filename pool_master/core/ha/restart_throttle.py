@@ -7,6 +7,14 @@ SIMULTANEOUS_WINDOW_S of the last one.
 
 The restarts wait until enough of these hosts have returned or are confirmed dead. There is no
 timeout. The awaited hosts are in the event log, so a change of leader does not affect the wait.
+
+`RestartStormProtectionChanged` records the hosts that it waits for, including those that die
+meanwhile. A host that is confirmed to be off leaves the list, and its VMs restart at once. Only
+then can it be removed.
+
+Hosts whose leases expire together are declared dead together, up to 4 s later than the first could
+be. Otherwise its VMs would restart before the last failure is seen. The throttle never applies to a
+pool of two hosts, or to one failure among three.
 """
 
 from datetime import timedelta

@@ -2,7 +2,7 @@
 
 A restart costs the guest's memory, which waiting would preserve. It is therefore allowed only if it
 will succeed and waiting has not helped
-(docs/design/storage-fencing.md#a-live-host-loses-its-storage):
+(docs/design/leases-and-fencing.md#a-live-host-loses-its-storage):
 
 - The old guest's pending writes can be fenced. Each SR to which it writes is on a LUN with
   persistent reservations, and its host reports that it has no path to that LUN (I42).
@@ -11,6 +11,11 @@ will succeed and waiting has not helped
 - That host can start the VM now.
 
 recovery/storage_loss.py acts on the result. Alerts and `vmpool why` show it.
+
+The delay is at least 60 s, so that all hosts report an outage of the array first. The other host's
+time begins again when it regains the SR or has been unresponsive, and with each new leader. No
+operation may be in flight on the VM or its disks, and HA must be neither paused nor held. No
+capacity is reserved for other VMs.
 """
 
 from collections.abc import Iterator, Sequence

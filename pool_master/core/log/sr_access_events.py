@@ -3,7 +3,7 @@
 The rules in events.py apply. Each event refers to one boot of a host. The SR is identified by its
 UUID, because a host needs a key before the pool has a record of a new SR.
 
-See docs/design/storage-fencing.md#shared-luns.
+See docs/design/leases-and-fencing.md#shared-luns.
 """
 
 from pool_master.core.schema.event import Event

@@ -10,6 +10,10 @@ balancing decide on the total of a host, so a load is recorded only in these cas
 
 The selection compares the inventory with the pool state alone, so a new leader continues it.
 
+A load that is wrong by all of its VCPUs is corrected after 3 hours, one that is wrong by 25 % after
+12 hours, and so on. A load reaches the leader up to 50 s after its measurement. Its error stays
+within the margin of load balancing.
+
 See docs/design/event-log.md#measurements.
 """
 

@@ -8,6 +8,10 @@ size of the step, or when an operator confirms the time.
 Safety: only a confirmation can shorten a retention period. In the other cases, the time that the
 clock has skipped is added to the running periods.
 
+An idle leader writes one event an hour, and a new leader accepts a gap of 25 hours as downtime.
+Longer downtime, or a suspended leader, counts as a step. A shorter jump on all machines while no
+master runs goes unnoticed.
+
 See docs/design/event-log.md#time.
 """
 

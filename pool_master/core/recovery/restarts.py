@@ -34,6 +34,12 @@ Safety:
   VM.power_state_reset, which prevents split brain (I1). It is not reset while the pool waits for
   that host after many simultaneous failures (ha/restart_throttle.py).
 - All progress is in the event log, so a new leader continues where its predecessor stopped.
+
+A failed start is retried on two other hosts, and then with a backoff from 15 s to 120 s, for ten
+attempts in all. Immediate retries would use them up in a large pool before a passing fault has
+passed. A locked disk is no failed attempt for the first 15 minutes. At most 32 starts run at once,
+or 4 after more failures than the pool tolerates. A guest that the pool itself has stopped, by
+self-fencing or through a fence agent, is restarted whatever its priority (`is_unconditional`).
 """
 
 from collections.abc import Iterator, Sequence

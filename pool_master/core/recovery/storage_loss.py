@@ -17,7 +17,7 @@ Safety: the VM is halted only by the host's confirmation, never by a timeout (I1
 instead, the operation fails, and the rules for dead hosts apply. Writes that the killed process has
 left in the kernel keep its volumes mapped, so they are granted only after fencing (I38, I41).
 
-See docs/design/storage-fencing.md#a-live-host-loses-its-storage.
+See docs/design/leases-and-fencing.md#a-live-host-loses-its-storage.
 """
 
 from collections import Counter

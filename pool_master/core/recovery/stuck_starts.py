@@ -4,6 +4,9 @@ A cancellation is only a request. The host fails the start once it has proof tha
 run (I1), and a restart then continues on another host. A start that no healthy host could take over
 is left alone, because it can still succeed where it is.
 
+A start or resume is cancelled if its host's hypervisor or storage has failed, its system disk is
+full, or a dependency hangs.
+
 See docs/design/host-health.md#a-hung-libvirtd.
 """
 

@@ -7,6 +7,10 @@ A condition matters only to work that uses the impaired dependency (`Usage`). Ho
 compared with the other candidates for the same work, so a condition that all candidates share
 changes no choice. capacity/impairments.py has the rules for VMs.
 
+`HOST_BROKEN` has no parameters and means emergency mode, so a refusal is
+`VM_INCOMPATIBLE_WITH_THIS_HOST`. An unplugged PBD or PIF is no condition, because an operator may
+intend it. Nor is the loss of some paths to a LUN.
+
 See docs/design/host-health.md#conditions.
 """
 

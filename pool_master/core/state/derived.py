@@ -6,6 +6,14 @@ of a module.
 
 - `Index` and `vms_where` replace the scan of a table for a property of its records.
 - `cached` is for a result that depends on several records, or is expensive.
+
+A cached function cannot read the time or the log's position, and the cache is in no savepoint. A
+source is a whole row, and takes about 350 bytes. A result that many others share, such as the hosts
+of an SR, needs its own cached function, or each change of a host recomputes them all.
+
+Reverse fields that grow with the pool, such as `SR.VDIs`, are indexes. Some work does grow with a
+host's own VMs, with VM groups, and with VMs that have affinities or dependencies. Imports, SR
+scans, `SR.get_usage`, a restore and the check for duplicate IP addresses scan tables.
 """
 
 import functools

@@ -16,7 +16,7 @@ Safety:
 - The clients of a guest that may run are never blocklisted, because a client cannot recover (I42).
 - An entry stays in the record, and is renewed, until its host has closed the volume or has booted.
 
-See docs/design/storage-fencing.md#ceph.
+See docs/design/leases-and-fencing.md#ceph.
 """
 
 from collections.abc import Iterator

@@ -9,7 +9,7 @@ requester has found to be gone. It issues a key if the requester has none. Final
 claims and the lock that have no conflict (rules/storage/sr_access.py). If a dead host is in the
 way, the decision revokes that host's key, and the response orders the requester to preempt it. So
 it does for a live host that has no path to the LUN, and has stopped the volume's guest
-(docs/design/storage-fencing.md#a-live-host-loses-its-storage). Requests for SRs in Ceph are passed
+(docs/design/leases-and-fencing.md#a-live-host-loses-its-storage). Requests for SRs in Ceph are passed
 to ceph_access.py.
 
 Safety:

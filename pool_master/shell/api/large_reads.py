@@ -8,6 +8,12 @@ The turns alternate between users.
 A session gets one response at a time. Xen Orchestra requests all classes at once, and would
 otherwise take all slots of its user, who may also be using the web UI.
 
+Reads wait instead of failing, because many clients do not retry. The parts beyond the first 8 MiB
+get half of the time. An HTTP/1.0 response is buffered, and gets status 505 if it exceeds the user's
+limit. After more than 2,000 changes, `event.from` orders them by class, not by ID. Long queries
+with a small result, such as `SR.get_usage` or a failover plan, run in steps, one at a time. An
+evacuation plan is not divided.
+
 See docs/design/event-log.md#large-reads.
 """
 

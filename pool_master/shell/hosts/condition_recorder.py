@@ -3,6 +3,10 @@
 Each request has all conditions of its host, so a change that is not written now is written after a
 later request. Nothing is queued or retried here, and a new leader needs no state from the old one.
 
+An overtaken request is ignored. Each host may write 30 changes, and then one every 20 s, with
+limited subjects and texts. An agent without guests that cannot reach libvirtd sends requests that
+only add conditions, so its VMs still fail over.
+
 See docs/design/host-health.md#conditions.
 """
 

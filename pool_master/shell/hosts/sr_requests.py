@@ -10,7 +10,7 @@ other terms and from other runs, so the serial numbers need not be in the event 
 Safety: the writer decides requests in their order of arrival, and the response is sent only after
 the events are in the log.
 
-See docs/design/storage-fencing.md#shared-luns.
+See docs/design/leases-and-fencing.md#shared-luns.
 """
 
 from collections import defaultdict

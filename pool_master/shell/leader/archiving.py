@@ -11,6 +11,12 @@ Safety: each step starts only after the previous one is complete. Whichever step
 is still in the stream or in the archive of every master that was live. These are at least two,
 unless the pool has only one master. A master that was down fetches the records from the others
 (archived_records.py).
+
+The stream denies purges, so the leader sets a maximum length for a moment, and notes that in the
+stream's metadata. An offline server would get the limit late and remove too much, so nothing is
+removed until all are online. A stream that starts later than `RecordsArchived` says has lost
+records, and `vmpool log verify` reports that. The replica keeps its index of archived records, or
+every search would scan the archive.
 """
 
 import asyncio

@@ -8,6 +8,9 @@ compare-and-set on the last position. If the acknowledgement is lost, the outcom
 stream and never guessed.
 
 Safety: the same bytes are resent only for the same position, so they cannot be stored twice.
+
+vmpool never sends the header `Nats-Expected-Last-Msg-Id`, whose mismatch can block a stream
+forever.
 """
 
 import asyncio

@@ -10,6 +10,11 @@ twice. A starting master appends the records that the stream lacks before it can
 Safety: records are appended only at the end of the log, and only if they continue its hash chain.
 Records that another leader has written in the meantime stay, and prove that a conflicting
 write-ahead record was never in the log.
+
+A master that knows that it is alone (election/registry.py) writes the record to its replica and to
+the stream concurrently, and acts when both are complete. The extra flush therefore adds latency
+only with two masters. nats-server cannot skip its own flush instead: `persist_mode: async` is
+refused for replicated streams, and cannot be changed later.
 """
 
 from collections.abc import Sequence

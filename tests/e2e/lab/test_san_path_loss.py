@@ -3,7 +3,7 @@
 The hosts are User Mode Linux machines with real iSCSI, multipath, LVM, libvirt and QEMU. Each guest
 verifies its disk every second.
 
-See docs/design/storage-fencing.md#a-live-host-loses-its-storage.
+See docs/design/leases-and-fencing.md#a-live-host-loses-its-storage.
 """
 
 from collections.abc import Iterator

@@ -11,6 +11,9 @@ The detector examines calls and never measures time. Audit hooks report most cal
 functions without an audit event are wrapped. The call itself proceeds. Its stack is appended to the
 file that REPORT_VARIABLE names, and tests/conftest.py then fails the current test.
 
+The detector decides by path, because the services read `/proc` and their own files on the loop on
+purpose. It cannot see I/O in C libraries, or on an open file object.
+
 See docs/design/host-health.md#stalled-storage.
 """
 

@@ -18,6 +18,10 @@ File formats of the supported versions (server/filestore.go and raft.go):
   headers, message, and a HighwayHash of everything except the lengths.
 - A snapshot of a Raft group ends with its HighwayHash. The hash of `meta.inf` is in `meta.sum`.
 - nats-server rebuilds all other files from these.
+
+A scan runs every 5 s. After a start, 500,000 records take a minute of CPU time, spread over twenty.
+The files with a Raft group's term, vote and membership have no checksum. A test reads the format of
+the installed version.
 """
 
 import functools

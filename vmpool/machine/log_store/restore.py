@@ -12,6 +12,13 @@ Safety:
   master can become the leader after that.
 - The store is emptied only after the log replica has been verified to its end.
 - The damaged store is deleted only after the event log has been restored.
+
+The server is stopped for about ten seconds. If the leadership key is lost, the next leader must
+assume that the hosts got the longer grace period, and declares no host dead for two minutes. The
+stream of published events is kept even if it is damaged, because a repair would lose all but the
+latest 10,000.
+
+A master that has exited at a break in the chain is restarted, since the cause may be repaired.
 """
 
 import asyncio

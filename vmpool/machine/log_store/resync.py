@@ -13,6 +13,8 @@ Safety:
 - Only one store is repaired at a time. A key in NATS names the server that holds the lock.
 - If any check fails, the server is started again with its store unchanged.
 - The damaged store is deleted only after the new one is complete.
+
+No rolling update starts during a repair.
 """
 
 import asyncio

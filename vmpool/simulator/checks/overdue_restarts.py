@@ -4,7 +4,7 @@ Whether a guest runs and whether a host is healthy is read from the simulated ma
 the conditions that the pool has recorded. A VM may wait while fencing is impossible:
 
 - Its old guest's writes may still reach storage that cannot refuse them
-  (docs/design/storage-fencing.md#a-live-host-loses-its-storage).
+  (docs/design/leases-and-fencing.md#a-live-host-loses-its-storage).
 - A live host has an operation on it, and cannot prove that the operation has ended
   (docs/design/host-health.md#a-hung-libvirtd).
 """

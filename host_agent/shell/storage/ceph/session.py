@@ -14,7 +14,15 @@ Safety:
   that is declared dead before that request gets no grant, and one declared dead later is blocklisted.
 - Nothing here runs in the lease's loop, and a hanging order delays no other claim.
 
-See docs/design/storage-fencing.md#ceph.
+A client's address is new for each process and image, and survives reconnections. The agent reads it
+from the watchers at its own IP addresses, while:
+
+- a guest that starts, resumes or has migrated is still paused;
+- a guest is held for a disk that is plugged;
+- a moved disk is still a mirror; or
+- an import's qemu-nbd, through which qemu-img writes, has had no request.
+
+See docs/design/leases-and-fencing.md#ceph.
 """
 
 import asyncio

@@ -7,6 +7,12 @@ Decisions compare sizes with free space, so a change is recorded immediately onl
 if the SR has little free space. Smaller changes wait for a report with `is_refresh`, and the
 smallest are never recorded.
 
+Hosts report every 10 minutes, and refresh twice a day. A disk's change is recorded immediately at
+1 GiB, at a doubling from 256 MiB on, at 1 % of the SR's free space, and for the final size after a
+snapshot. An SR's change is recorded at 1 % of its free space. Changes below 16 MiB or 1 % are never
+recorded. A disk's usage can be 1 GiB or 1 % too low, and a migration whose estimate was too low is
+cancelled before it uses the reserve.
+
 See docs/design/event-log.md#measurements.
 """
 

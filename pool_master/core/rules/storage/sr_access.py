@@ -8,12 +8,12 @@ Mechanism: the event log records the volumes that each host may have mapped, and
 SR's metadata lock. The functions here list the records that conflict with a request. Starts,
 restarts, imports, merges and deletions all depend on them, because a host maps, resizes or removes
 a volume only with the leader's grant. The same holds for the RBD images that a host opens
-(docs/design/storage-fencing.md#ceph).
+(docs/design/leases-and-fencing.md#ceph).
 
 Safety: a conflict ends only when its holder reports that it has let go, or has been fenced. No
 function here reads a clock.
 
-See docs/design/storage-fencing.md#shared-luns.
+See docs/design/leases-and-fencing.md#shared-luns.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -95,7 +95,7 @@ def may_fence(pool: Pool, conflict: Conflict) -> bool:
     """Return whether the holder's key may be revoked to end this conflict (I42).
 
     The holder must be dead, with one exception
-    (docs/design/storage-fencing.md#a-live-host-loses-its-storage): it reports that it has no path
+    (docs/design/leases-and-fencing.md#a-live-host-loses-its-storage): it reports that it has no path
     to the LUN, and the volume belongs to a VM whose guest was confirmed as stopped after a storage
     loss.
 
