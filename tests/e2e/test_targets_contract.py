@@ -35,7 +35,7 @@ from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.run import Writer, copy_vm
 from vmpool.backup.transfer.snapshots import SnapshotDisk, disks_by_device
 from vmpool.client.disks import destroy_with_disks
-from vmpool.client.errors import ApiError, OperationError
+from vmpool.client.errors import ApiError, OperationError, Unreachable
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, TransferCallback
@@ -293,6 +293,24 @@ def test_a_partial_copy_does_not_count_and_the_next_one_removes_it(
     assert target.last() == first
     target.copy()
     assert (target.last(), len(target.bases()) <= 1) == (second, True)
+
+
+@pytest.mark.parametrize("target", ["folder"], indirect=True)
+def test_a_change_of_leader_repeats_only_the_disk_whose_request_it_interrupts(
+    source: Source, target: Written, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requested = list[str]()
+
+    def lose_leader_once(write: Write, disk: SnapshotDisk, *arguments: Any) -> None:
+        requested.append(disk.device)
+        if disk.device == "1" and requested.count("1") == 1:
+            raise Unreachable("the leader does not respond")
+        write(disk, *arguments)
+
+    monkeypatch.setattr(source.client, "repeats_reads", True)
+    held = source.write(0)
+    target.copy(lose_leader_once)
+    assert (target.last(), sorted(requested)) == (held, ["0", "1", "1"])
 
 
 class InterruptedTransfer(Exception):

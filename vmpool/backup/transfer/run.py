@@ -51,6 +51,7 @@ from vmpool.client.disks import destroy_with_disks
 from vmpool.client.errors import ApiError, ClientError, Interrupted
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
+from vmpool.client.retry import retry_on_leader_change
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -145,6 +146,8 @@ def copy_vm[T_co](
         writer.begin(snapshot, cleanup)
         earlier = (x for x in snapshot.vm["snapshots"] if x != ref)
         send = partial(_send_disk, writer, managed_disks(client, earlier))
+        if is_backup and client.repeats_reads:
+            send = partial(_send_with_next_leader, client, progress, send)
         jobs = [(disk.size, partial(send, disk)) for disk in snapshot.disks]
         progress_label = f"Copying {snapshot.vm['name_label']}"
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
@@ -241,6 +244,17 @@ def _send_disk(
         else:
             return
     writer.write(disk, NO_RESUME_POINT, new_monitor)
+
+
+def _send_with_next_leader(
+    client: PoolClient,
+    progress: Progress,
+    send: Callable[[SnapshotDisk, MonitorFactory], None],
+    disk: SnapshotDisk,
+    new_monitor: MonitorFactory,
+) -> None:
+    """Send a disk again if that fails with the leader, so that the VM's other disks are kept."""
+    retry_on_leader_change(client, partial(send, disk, new_monitor), progress.notify)
 
 
 def _delete_working_snapshots(
