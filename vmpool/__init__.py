@@ -2,7 +2,7 @@
 
 These are the `vmpool` command, the machine service, the validation, the importer, the backup
 engines, the OpenTofu provider and the API client. The public Python interfaces are `vmpool.events`,
-for event consumers (docs/design/audit-log.md#consumers), and `vmpool.testing`, for users' failover
+for event consumers (docs/design/monitoring.md#consumers), and `vmpool.testing`, for users' failover
 tests.
 """
 

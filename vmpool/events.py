@@ -15,7 +15,7 @@ contains the position of the last delivered event, so the pool stores nothing ab
 Safety: the leader checks in each request that its log contains exactly that event, so a replaced
 log is noticed even between two polls. The sequence numbers of all events are checked here too.
 
-docs/how-to/consume-events.md is the guide. See also docs/design/audit-log.md#consumers.
+docs/how-to/consume-events.md is the guide. See also docs/design/monitoring.md#consumers.
 """
 
 import json

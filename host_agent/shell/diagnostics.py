@@ -3,6 +3,9 @@
 The work runs in separate processes, because it waits for other machines and reads much data, which
 must not delay the agent.
 
+The processes have a low priority, and equal requests share one. A call fails after 40 s, and a
+request for logs only selects one of six services.
+
 See docs/design/monitoring.md#reports-of-hosts.
 """
 

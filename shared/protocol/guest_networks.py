@@ -4,7 +4,7 @@ A host fetches its `NetworkPolicy` from the leader, one request at a time, so it
 policy with an older one. It does so before it gives a guest a NIC that needs the policy, and when
 the leader tells it of a change.
 
-See docs/design/guest-networks.md.
+See docs/design/access-control.md#security-groups.
 """
 
 import re

@@ -8,6 +8,14 @@ has only its digest.
 A user of the password file who sends the secret needs no second factor. The machine service is also
 recorded under its own name. A login with a wrong secret is treated like one without.
 
+The secret replaces no password, and skips the rate limit, so a local user cannot lock root out. The
+CLI sends it only to the servers in the `vmpool.json` that names it and to their leader, and never
+with `--insecure`. The Unix socket and the simulator need neither a password nor a code. Another
+pool needs a token, or the role `replicator`.
+
+Until root has enrolled, its password is enough to enroll. `sudo vmpool totp reset` needs only the
+log. A master that `vmpool pool` has not set up has no secret, and needs `unix_socket` for that.
+
 See docs/design/access-control.md#users.
 """
 

@@ -4,7 +4,7 @@ A sequence number alone is ambiguous: every pool has an event 100, and a pool re
 numbers after the backup to new events. Even the term repeats if a backup is restored twice. A
 position therefore also contains the event's ID and time.
 
-See docs/design/audit-log.md#consumers.
+See docs/design/monitoring.md#consumers.
 """
 
 import re

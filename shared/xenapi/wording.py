@@ -3,6 +3,9 @@
 Errors keep their parameters on the wire. The renderers of errors, alerts and audit log entries
 pass their texts through `readable` instead. ui/src/api/errors.ts has the same rules
 (docs/design/api.md#data-not-text).
+
+A name that looks like a reference or a size can be reworded too, unless it belongs to the message's
+own object. An ambiguous local SR is "NAME on HOST", which the CLI accepts.
 """
 
 import re

@@ -13,6 +13,11 @@ rules name its bridge, so the filter is in force before the guest's first frame.
 Only numbers are written into the rules, never a name from a report. Headers are matched by their
 offsets in bits, so that the same rule matches a frame with and without a VLAN tag.
 
+The tables are `bridge vmpool_guests` and `inet vmpool_guests`. Rules select by tap device, because
+`meta ibrname` is optional in the kernel. A guest-only bridge is isolated in the IP hooks, so DHCP
+clients, VLAN devices and the port probe still work, and an IPv4 address on it is usable without an
+agent. A host without nftables still runs guests, and `doctor` reports it.
+
 See docs/design/access-control.md#the-frame-filter.
 """
 

@@ -11,7 +11,13 @@ accepted it, and only these get its replies. A NIC's number also counts its conn
 Safety: a tap device whose owner is not known yet passes only what every NIC may pass. So does a NIC
 whose groups are missing. The rules contain only numbers and digests.
 
-See docs/design/guest-networks.md#security-groups.
+Other frames are marked `notrack`, unless another firewall already tracks them. The host's own
+packets stay in the default zone, where its firewall and NAT expect them. Exempting them would cut
+the host off as soon as its administrator loads a stateful firewall. A frame between two filtered
+guests has only one entry, so each NIC cannot have its own zone. A removed rule needs no cleanup,
+because replies are compared with the rules too.
+
+See docs/design/access-control.md#security-groups.
 """
 
 import hashlib

@@ -7,7 +7,7 @@ Mechanism: the WireGuard device is created on the host and moved into a namespac
 only interface. Each VXLAN device is created there and moved to the host. Both keep their sockets
 where they were created, so only packets that WireGuard has authenticated can reach a bridge.
 
-See docs/design/guest-networks.md#private-networks.
+See docs/design/access-control.md#private-networks.
 """
 
 import re

@@ -3,6 +3,16 @@
 The rules in handlers.py apply. A guest is always started paused, and the lease is checked again
 before the guest runs, because the agent may have hung during the start. If the agent hangs after
 that check, its watchdog stops the guest.
+
+A clean shutdown uses both the guest agent and the ACPI power button:
+
+1. The host asks the guest agent only after a ping, or a hung one would power off hours later.
+2. If the guest agent is missing, refuses or is silent for 4 s, the host presses the button every
+   5 s. It tries the guest agent again every 30 s.
+3. If the guest agent accepts, the host begins to press the button after 10 s.
+
+A crash meanwhile ends a shutdown too, and is recorded without `actions_after_crash`. A reboot does
+not record it.
 """
 
 import math

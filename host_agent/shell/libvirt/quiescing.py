@@ -12,6 +12,10 @@ Safety: the guest agent executes requests in order, so no earlier freeze follows
 A guest that another program has frozen gets no marker, and is therefore never thawed. Freezes and
 thaws have separate threads and hold no lock of the hypervisor, so slow guests delay no other work.
 
+A guest stays frozen while its host has no agent. If another program freezes a guest that still has
+the mark, vmpool thaws it. A snapshot counts as quiesced only if the guest confirms the freeze and
+the thaw, and was frozen during the switch.
+
 See docs/design/api.md#cleanups.
 """
 

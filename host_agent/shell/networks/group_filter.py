@@ -4,7 +4,15 @@ The frame filter supplies the interfaces and their owners. The rules stay when t
 the state is stored, so that they are loaded after a boot before any guest starts. A host without
 filtered NICs has no table.
 
-See docs/design/guest-networks.md#security-groups.
+The host raises the size of the table of connections above the sum of all limits, plus 262,144
+entries for itself. It deletes the entries of a NIC that has left.
+
+In a migration, the source reads the guest's entries once the hand-over is certain, and the leader
+relays them if that host was the migration's source. Nothing waits for this. Until they arrive, the
+destination drops replies, which TCP repeats. Debian 12's `conntrack` program writes wrong marks, so
+the agent uses netlink.
+
+See docs/design/access-control.md#security-groups.
 """
 
 import asyncio

@@ -4,7 +4,10 @@ Safety: a command or a migration that needs the policy calls `refresh` first, an
 The leader answers from a state that includes the operation, so the rules are in force before the
 guest's NIC exists.
 
-See docs/design/guest-networks.md.
+A guest that the policy does not cover, as after a restore of the pool, keeps its groups while it
+runs.
+
+See docs/design/access-control.md#security-groups.
 """
 
 import asyncio

@@ -3,7 +3,11 @@
 Everything stays when the agent exits. The mesh is stored, so that it is built after a boot without a
 leader. The private key is created on first use, and never leaves the host.
 
-See docs/design/guest-networks.md#private-networks.
+The tunnels' sockets live in the namespace `vmpool-mesh`, and the bridges are guest-only. The event
+log records each host's public key. Each tunnel has a keepalive. A host that hears nothing from a
+live peer for 150 s reports a condition for its private networks.
+
+See docs/design/access-control.md#private-networks.
 """
 
 import asyncio

@@ -8,6 +8,9 @@ problem that the state does not show is resolved by the code that raises its ale
 Safety: a function returns True only if the code that raises the alert would not raise it now. A
 problem that returns is reported again, because only an active alert suppresses a repetition.
 Clients can create alerts with any object and `about`, so the functions assume nothing about them.
+
+The controller runs every two seconds, and sends no notification. Alerts about damaged backups
+outlive their object.
 """
 
 from collections.abc import Callable

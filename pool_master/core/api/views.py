@@ -2,6 +2,9 @@
 
 A view also applies to objects from older event logs, and to the reports of older agents.
 
+A view adds only keys that act like their absence, because clients write maps back. So
+`platform:cores-per-socket` has no default, and `add_to_platform` succeeds for a default key.
+
 See docs/design/api.md#xenservers-clients.
 """
 

@@ -4,6 +4,9 @@ The reference of an alert that an event causes is derived from the event, so it 
 master. Above ALERTS_MAX, alerts about current problems are deleted last, so that many VM starts and
 stops cannot displace the alert about a failed host.
 
+A recovery alert resolves the condition with the same object and `about`. The newest 100 alerts are
+kept unless they have priority 5, so that each is sent before its deletion.
+
 See docs/design/monitoring.md#alerts.
 """
 

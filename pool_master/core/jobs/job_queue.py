@@ -9,6 +9,19 @@ result.
 
 A worker may create tasks of its own, for a transfer or a failover. If the worker dies, these tasks
 fail when its job ends or leaves the queue.
+
+The lanes run these numbers of jobs concurrently:
+
+- Removals and updates: 1.
+- The daily forecast: 1.
+- Failovers, in start order: 1.
+- Replication, most overdue first: `parallel-copies`, with equal shares of the rate limit.
+- Switchovers: any number.
+- A schedule's backup runs, and its checks: 1 each.
+- A schedule's restores, file listings and downloads: 4 each, or 3 for one user.
+
+The status `running` means only that a job may run. The leader notices one that does not
+(shell/leader/stalled_jobs.py), but only the machine service's log has the cause.
 """
 
 from collections import Counter

@@ -1,6 +1,6 @@
 """Computes what each host needs for security groups and private networks, and records its key.
 
-See docs/design/guest-networks.md.
+See docs/design/access-control.md#security-groups.
 """
 
 import hashlib

@@ -12,6 +12,9 @@ Safety:
   host gets a `FailCommand` with the same ID. An earlier leader may have sent the real command, and
   only the host knows its outcome. In either case the task ends. New work for a host with release
   0.2.0 is replaced in the same way (rules/outdated_hosts.py).
+
+The leader sends a command again without an acknowledgement, after an agent's start or reconnection,
+after an election, and every 10 s.
 """
 
 from collections.abc import Iterable

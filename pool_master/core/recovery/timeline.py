@@ -16,6 +16,9 @@ loss, and "fenced" when the host confirms that it has stopped a guest (storage_l
 
 Times are UTC microseconds on the clock that the pool had at the first event, so a clock step does
 not change a duration. None means that the step has not happened.
+
+The report of a real failover (`pool.get_last_failover`) needs a replay. The leader reuses it for 20
+times as long as it took, and for good once the failover is an hour old.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -9,6 +9,9 @@ up first, in order, and an unknown reference fails with HANDLE_INVALID. `pool` a
 injected if the function declares them.
 
 A method that the shell implements is declared on the dataclass of its parameters.
+
+Code calls another method as an ordinary function. Tests call by name, as clients do:
+`when(ask("VM.pause", vm=VM))`.
 """
 
 import functools

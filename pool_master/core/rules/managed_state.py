@@ -5,6 +5,10 @@ no `create` can write, and that are not among the settings which copies inherit:
 and networks, and `working_snapshot`, `held_replica`, `resume_points`, `failover_request` and
 `replicates` on VMs.
 
+A pool-operator sets `job` in the call that creates the object, so a crash leaves nothing untracked.
+A vm-power-admin can create working snapshots only for a store that no schedule uses. Renaming a
+working snapshot detaches it from its job, but does not stop a deletion that has begun.
+
 See docs/design/backups.md#the-engine.
 """
 

@@ -3,6 +3,11 @@
 A progress event states how many bytes are done. Applying it updates two moving averages, from the
 times in the event log, so every master and every client shows the same estimate.
 
+The averages cover a minute. Progress is recorded for each percent, or after 15 s. Transfers and
+migrations count bytes, and so does a client that passes them to `task.set_progress`. Other rates
+are estimated from a size, and are poor if the data is spread unevenly. A migration's estimate omits
+memory that the guest will change again.
+
 See docs/design/api.md#timeouts-and-progress.
 """
 

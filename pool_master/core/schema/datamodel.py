@@ -7,6 +7,9 @@ decides it.
 
 Nothing here depends on a particular class. Names and types are those of XenAPI
 (docs/reference/xenapi.md#fields).
+
+Annotations are evaluated at run time, so their imports must stay out of `TYPE_CHECKING` blocks.
+Fields of xapi that mean nothing on libvirt are `inert`, so clients that expect them work.
 """
 
 import dataclasses

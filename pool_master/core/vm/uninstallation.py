@@ -11,6 +11,12 @@ Safety:
 - The call deletes only objects that its parameters name. `role_in_call` therefore checks the
   caller's role for each snapshot and disk (I32), and the user has seen each of them (I27).
 
+`VM.get_uninstalled_objects` is the only definition of what belongs to a VM. It includes a
+snapshot's copy of a read-only disk. Jobs use `VM.get_own_disks`. One record deletes at most 500
+objects, because a larger decision would delay leases. For a larger VM, it checks all objects,
+deletes the VM, and queues its snapshots for the controller that deletes old replicas. A disk on an
+unreachable SR refuses the call, and one whose deletion fails on its host remains.
+
 See docs/design/api.md#whole-vms-in-one-call.
 """
 

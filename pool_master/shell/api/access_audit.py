@@ -4,7 +4,7 @@ Each API method and route declares what is recorded for it (`Audit`). Guest data
 logs are handed out only after their event is in the log. Denials and reads of the audit log are
 counted (audit_counts.py), and do not depend on a working log.
 
-See docs/design/audit-log.md#disclosures-and-denials.
+See docs/design/monitoring.md#disclosures-and-denials.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

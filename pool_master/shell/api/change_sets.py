@@ -11,6 +11,19 @@ Safety: each call passes through the checks that it has on its own: its role and
 protected settings (I37), the failover plan (I52) and the size limits. Each expected value is read
 as its getter would return it to the caller, so a comparison reveals nothing that is hidden.
 
+The calls are JSON texts, because XenAPI has no lists of mixed types. Each call is valid for the
+state before it, so clients end a VM's protection first, and begin it last. Only the edited fields
+are compared, so two users can change different fields or keys.
+
+The pool moves a setter's work on a host to the end of the request. An OpenTofu update with several
+such steps, such as a shutdown and a larger disk, is therefore several requests. A live resize first
+stores the size as pending, and a failed plug removes the device that the request has created.
+`VIF.reconfigure` changes a running guest's MAC address only after the guest has released the old
+NIC. Its authorization and the failover plan see the expected result.
+
+A storage password is bound to its servers and user. `sr set-password` therefore sends one request
+for each distinct setting of the hosts, which is normally one.
+
 See docs/design/api.md#several-changes-in-one-request.
 """
 

@@ -6,7 +6,11 @@ tell: the names that objects had at that time, the old value of a setting, and w
 `full_entry` is the only public form of an event. The NATS messages, `event.get_log`, `vmpool audit`
 and exports all deliver it. It depends only on the log up to the end of the event's command, and
 never on the pool's state, so it is the same whenever and wherever it is built
-(docs/design/audit-log.md#consumers).
+(docs/design/monitoring.md#consumers).
+
+An old value is known only if an earlier event has it. Only `VmDestroyed` repeats a name, because a
+proof has no index. Exports build their own index. The machine service is recorded as
+`vmpool-machine` only if it has sent the machine secret. A job worker also names its job.
 """
 
 import re

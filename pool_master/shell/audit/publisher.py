@@ -11,7 +11,7 @@ debounced, and nothing is buffered. A new leader resumes after the last event in
 Safety: each batch is published on the condition that the stream still ends where the publisher
 expects. The stream's end is read again after a failure, and periodically. The publisher never reads
 the pool's state, and waits while the audit index is unavailable. Events may therefore be published
-late, but without gaps and with their names (docs/design/audit-log.md#consumers).
+late, but without gaps and with their names (docs/design/monitoring.md#consumers).
 """
 
 import asyncio

@@ -183,7 +183,7 @@ class AuditLog:
     async def _resume(self, query: AuditQuery, position: str, writer: Writer) -> AuditQuery:
         """Check a consumer's position, which may be empty, and return the query after it.
 
-        See docs/design/audit-log.md#consumers.
+        See docs/design/monitoring.md#consumers.
         """
         if not position:
             return query

@@ -6,6 +6,11 @@ its last row says where to continue, and whether that limit has ended it.
 
 A scoped user's search does not use the indexed words, which include the names of hidden objects. It
 compares the text that this user sees.
+
+A changed sentence changes the indexed words, and so needs a new `INDEX_VERSION`. A headline joins
+the changes of one request, so that no value is hidden. A scoped user sees the end of a task if the
+task's objects are visible. Jobs and refused calls of other users stay hidden, because their
+parameters can name anything.
 """
 
 import json

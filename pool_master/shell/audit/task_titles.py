@@ -3,6 +3,8 @@
 A task has the phrase of the audit log as its title, and belongs to the same action. Clients destroy
 a request's task as soon as they have its result, while its steps remain. The parent of a step
 therefore comes from the audit index too, and not from the pool's state.
+
+Without the index, a list shows the names of the methods.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,6 +1,6 @@
 """Serves the hosts' network policies, tells hosts of changes, and relays migrated connections.
 
-See docs/design/guest-networks.md.
+See docs/design/access-control.md#security-groups.
 """
 
 import asyncio

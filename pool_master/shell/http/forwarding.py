@@ -12,6 +12,10 @@ Safety: the first request to the leader marks the whole connection as forwarded,
 client. The client can neither undo this, nor inherit the trust in a master's address (peers.py). A
 request is sent at most once, and a connection is never forwarded to a second master.
 
+If the leader fails during a call, the client gets HTTP 502, and so does not repeat it blindly. For
+a transfer, the CLI first tries the host, which can cost five seconds. If that fails, it sends the
+host's single-use path to the leader's `/host_transfer`.
+
 See docs/design/access-control.md#certificates-and-forwarding.
 """
 

@@ -14,6 +14,8 @@ Decoding:
 - Invalid XML raises `XmlSyntaxError`, which results in HTTP 400.
 - Valid XML that is not an XML-RPC call raises `XmlRpcError`. That results in a fault, which XML-RPC
   libraries show as a readable error.
+
+An XML-RPC date without leading zeros has no type, and is refused only where it is used.
 """
 
 import math

@@ -7,6 +7,8 @@
 - A console request can turn its connection into a tunnel, which a drain closes.
 - The body of an HTTP/1.0 PUT without a length ends when the connection closes, or when the
   application detects its end.
+
+uvicorn's version is constrained, and a test names any internal that disappears.
 """
 
 import asyncio

@@ -15,6 +15,9 @@ hash is computed for unknown users too, and the response is delayed until a fixe
 `Accounts.authenticate` is the only code that accepts a password, and it also verifies the second
 factor (totp.py). XenAPI has no parameter for a one-time code, so the code is appended to the
 password. A user of the password file needs no code only if the client is root on a master's machine.
+
+A refused login gives its `LoginRefusal` as a third parameter, because clients ask for the password
+again only after `SESSION_AUTHENTICATION_FAILED`.
 """
 
 import asyncio

@@ -15,7 +15,10 @@ logins share one limit, because anybody can claim a name. Recording never blocks
 Counts that the event log has not received go to the service log. Those of failures are also written
 when this master leads again, so that an outage of the event log does not hide an attack.
 
-See docs/design/audit-log.md#disclosures-and-denials.
+Only the counts of failures are written early, or a client that follows the log would keep adding
+events.
+
+See docs/design/monitoring.md#disclosures-and-denials.
 """
 
 import asyncio

@@ -84,7 +84,7 @@ def consumer_token(subject_uuid: str, consumer_secret: str) -> str:
 
     The token is derived from the masters' consumer secret. Each master's machine can therefore write
     it into nats.conf, although the event log has only its hash
-    (docs/design/audit-log.md#consumers).
+    (docs/design/monitoring.md#consumers).
     """
     message = subject_uuid.encode()
     return _token(subject_uuid, hmac.digest(consumer_secret.encode(), message, "sha256"))

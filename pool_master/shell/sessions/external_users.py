@@ -5,6 +5,8 @@ Problem: administrators assign roles to names, but a name can change, and can pa
 Mechanism: the first login of a subject's user stores the source's permanent ID for that person in
 the subject. From then on, the subject matches this ID, whatever the name. The ID is stored with its
 source, so a pool that moves to another directory or provider matches by name once more.
+
+The LDAP client is ldap3, which needs no compiler, and Python's `ssl` verifies its certificates.
 """
 
 import unicodedata

@@ -7,6 +7,10 @@ before it reports the result. Of two masters that verify the same code, one has 
 
 The event log has only the enrolment's ID. If the store has no entry with that ID, as after a
 restore from the log, the user cannot log in until an administrator resets the second factor.
+
+The response to a correct password without its code reveals that the password is correct, so
+`LoginCodeRequested` is recorded at once, without an alert. A client that logs in automatically
+needs a token, or an account marked for automation.
 """
 
 import asyncio

@@ -3,6 +3,10 @@
 Ansible evaluates templates in an inventory on the administrator's computer. Of a guest's reports,
 only valid IP addresses are therefore used, and the texts that users choose are marked as unsafe.
 
+All VMs with an ambiguous name get their UUID as a suffix, so a new VM cannot take over another's
+variables. A VM without an address gets one that cannot be resolved, or Ansible would connect to any
+machine of that name.
+
 See docs/design/api.md#the-provider-and-the-inventory.
 """
 

@@ -2,7 +2,7 @@
 
 No event is skipped while following. Each request continues after the position of the last event
 shown, even after an outage of the server. A gap in an unfiltered stream is reported. If a pool
-restore has discarded that event, the command fails (docs/design/audit-log.md#consumers).
+restore has discarded that event, the command fails (docs/design/monitoring.md#consumers).
 """
 
 import time

@@ -7,6 +7,8 @@ Each master renews the CA certificate, with the same key, when half of its lifet
 machines use the renewal that expires last (docs/design/access-control.md#machines-and-keys). The
 validity of a renewed CA certificate and of the certificate revocation list (CRL) starts at a time
 that does not depend on the current clock.
+
+The certificate and the revocation list last ten years.
 """
 
 import secrets

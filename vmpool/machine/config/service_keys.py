@@ -7,6 +7,9 @@ Instead of serverAuth and clientAuth, the certificate has a private extended key
 Go (nats-server) and browsers reject it in both roles. QEMU ignores an extended key usage that is
 not critical. So does libvirt, which therefore gets a revocation list that contains QEMU's
 certificates. See docs/design/access-control.md#machines-and-keys.
+
+QEMU's certificate needs the host's address, which the source of a migration checks. Keys are
+revoked with their machine.
 """
 
 from collections.abc import Mapping

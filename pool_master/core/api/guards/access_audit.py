@@ -3,7 +3,7 @@
 A client's text never reaches an event. An object is recorded only if it exists, and then by its own
 reference.
 
-See docs/design/audit-log.md#disclosures-and-denials.
+See docs/design/monitoring.md#disclosures-and-denials.
 """
 
 import re

@@ -4,6 +4,9 @@ A scope is a list of selectors: `tag:web`, `folder:/shop` or `group:UUID`. A fol
 subfolders, but a tag does not include nested tags (docs/design/backups.md#schedules). Only a
 pool-admin may move a VM into or out of a selector that is in some subject's scope (I32), and a
 revert does neither. A disk without a VM matches the selector in its `other_config:scope`.
+
+For a scoped user's `event.from`, the leader scans all objects only at a user's first call, and when
+the user gains a VM or disk.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -7,6 +7,18 @@ disk would have no protection.
 The predicates in rules/allowed call these functions. Merges, moves and failovers replace a disk's
 images without asking them, and therefore work as for any other VM.
 
+A disk cannot even be unplugged, because a refused removal would then leave the guest without it.
+Only a VM that takes its original's place inherits it, and the cleanup of a failed import ignores
+it.
+
+- A revert replaces a disk that the snapshot has, and is refused for any other. Keeping that disk
+  attached could give the guest two copies of one file system.
+- After a move, a conversion or the choice of an image, the VM has the new image at the same device.
+- A failover to another host is never refused. A snapshot that receives the disk gets the
+  protection.
+- An update or a failover of another pool's replica replaces or removes a disk, as the original VM
+  has done.
+
 See docs/design/access-control.md#authorization-by-effect.
 """
 

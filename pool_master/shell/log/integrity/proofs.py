@@ -8,6 +8,12 @@ The key name in a note is `vmpool/POOL-UUID`. The origin is the same, with a suf
 from a backup: the restored log forks, and one origin must never have two histories.
 
 Parsing is strict, so that every changed byte makes a proof invalid.
+
+- A history that is discarded without a restore keeps its origin.
+- A note that the leader signs on request is not stored, so a reader cannot fill the checkpoint
+  files.
+- A proof has the stored event, so events with secrets have none, and scoped roles get none. A
+  neighbor's hash helps no guess, because every secret has a salt.
 """
 
 import re

@@ -17,6 +17,9 @@ Safety: the replica is the only source, and the file can be deleted at any time.
 - The tree's last record is compared with the replica before every use, which detects a replica that
   was truncated or replaced.
 - A proof is checked against the signed root before it is returned.
+
+Each master caches one hash for 256 events, 3 MB for ten million, so a damaged record prevents its
+neighbors' proofs.
 """
 
 import asyncio

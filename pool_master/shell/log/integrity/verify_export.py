@@ -11,8 +11,11 @@ Safety:
 - The signature of an export is marked as such, so a periodic checkpoint cannot be attached to a
   truncated export in its place.
 - A forger with a master's key chooses every number and time in the export. None of them excuses a
-  checkpoint: each given checkpoint must match a record (docs/design/audit-log.md#evidence).
+  checkpoint: each given checkpoint must match a record (docs/design/monitoring.md#evidence).
 - The lines are read once. A caller that needs the records gets them from that pass.
+
+`vmpool audit --from-log` reads its file once, into a private replica. An export with `--resume`
+saves each batch before it appends it, which also works for append-only files.
 """
 
 from collections.abc import Callable, Iterable, Sequence
