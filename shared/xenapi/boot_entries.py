@@ -3,6 +3,9 @@
 Without an entry, the firmware finds only `EFI/BOOT/BOOTX64.EFI`. An entry that consists of a file
 path makes it search all file systems, and is skipped if none has the file (UEFI 2.10, 3.1.2).
 
+A UEFI VM without variables gets four boot entries, and no more because OVMF probes all devices for
+each.
+
 See docs/design/storage.md#imports-from-other-hypervisors.
 """
 

@@ -7,6 +7,10 @@ administrator has removed. Keys under a custom platform key are left to their ow
 
 The master derives `VM.secureboot_certificates_state` from the same function that the agent uses
 for the update. Guests control the variables, so malformed content never raises an exception.
+
+A VM's mark for an update is a key of `VM.NVRAM`, and the leader removes it when a report has the
+certificates. If the update fails, the VM starts with the old ones. XenServer's platform key counts
+as a custom one.
 """
 
 import hashlib

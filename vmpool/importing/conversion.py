@@ -12,6 +12,9 @@ Mechanism (docs/design/storage.md#imports-from-other-hypervisors):
 
 Safety: the VM is unchanged until the last call, which the pool refuses if the VM's disks have changed
 since step 1. The pool also deletes the clones, so nothing needs to be undone.
+
+The device types come from virt-v2v's messages. If those change, the guest gets SATA and e1000, and
+the release check notices.
 """
 
 import os

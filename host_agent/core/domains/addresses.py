@@ -9,6 +9,9 @@ recorded addresses then replace those that libvirt has chosen. No list of device
 Safety: users can edit the record. An address is used only if it exists on the machine and is free,
 and libvirt assigns all others. shared/hardware/device_addresses.py describes the format.
 
+Empty root ports and bridges stay, because the guest counts its buses. A record never prevents a
+start: if libvirt rejects the result, it assigns all PCI addresses.
+
 See docs/design/guests.md#device-addresses.
 """
 

@@ -2,6 +2,9 @@
 
 Memory is added as DIMMs. QEMU maps a DIMM only when it is plugged in, so the empty slots give the
 guest no access to host memory (I8, docs/design/guests.md#sizes).
+
+DIMM slots give the guest a NUMA cell, for which Linux sets 64 MiB aside, so guests below 256 MiB
+get none. The slots must fit 39 address bits.
 """
 
 import json

@@ -6,6 +6,11 @@ too small linearly, so a large one would cost more than it saves
 
 The guest cannot see the caches. They are removed from the definition when a guest migrates or
 resumes, and the host that receives the guest adds them again.
+
+Older images get their caches first, and a mirror may exceed the reservation by one image's cache.
+The agent reopens images with `l2-cache-size`, because QEMU forgets libvirt's `cache-size` at each
+snapshot. With a full cache, a flushed write that allocates a cluster writes 133 KiB instead of
+73 KiB.
 """
 
 from collections.abc import Callable

@@ -8,6 +8,13 @@ arguments reach GRUB as a script in the last SMBIOS OEM string, which shell/qemu
 
 Safety: the script and the file system are interpreted only inside the guest.
 
+The agent builds the image from `grub-pc-bin`. Its configuration replaces the `linux` command to
+append arguments. It reads only the boot disk, loads no modules from it, and returns to the BIOS
+after a failure. It writes nothing, so `grub-reboot` has no effect, and the kernel must also run on
+a PC. The capability `pygrub` is required for a migration or a resume, but only preferred for a
+start, since many such disks have boot code. Other boot loaders and unknown arguments are ignored.
+`doctor` reports hosts without the image.
+
 See docs/design/guests.md#foreign-guests.
 """
 

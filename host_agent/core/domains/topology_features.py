@@ -8,6 +8,11 @@ Mechanism: libvirt passes the expected CPU in the cookie of a migration or a mem
 features in that cookie are changed to what the destination's QEMU will report.
 
 Safety: the CPU that the guest sees stays the same, and libvirt still checks all other features.
+
+The cookie is corrected in the migration proxy, or in a memory image's header. For a `qemu+tcp`
+destination, the source's agent relays the connection. Hosts that were set up by hand for
+`qemu+ssh`, or `qemu+tls` without the proxy, can only suspend and resume multi-core guests between
+Debian 12 and 13.
 """
 
 from dataclasses import dataclass

@@ -3,6 +3,10 @@
 `VM.NVRAM` has the format of XenServer's varstored (shared/xenapi/varstored.py). The image has EDK2's
 format: a firmware volume whose variable store is a log, in which a changed variable is deleted and
 appended again. Only live variables are exported.
+
+At each start, the agent writes a VM's UEFI variables into its firmware's template, so a VM can move
+between firmware versions. The boot counter is excluded, so a boot causes no event. A change takes
+15 to 25 KB in the event log, and at most 350 KB.
 """
 
 import struct

@@ -9,6 +9,10 @@ writes are then on the storage, and it starts no others until all disks have bee
 Safety: the captures of an interrupted attempt are never combined with later ones. A resumed command
 discards them, unless a complete disk proves that the attempt had captured everything.
 
+A hold lasts about a second, at most 30 s, or until a checkpoint's memory is saved. An interrupted
+snapshot whose guest has already switched overlays fails, and leaves nothing. Memory images need an
+SR with files, but an HA restart does not.
+
 See docs/design/storage.md#ceph.
 """
 

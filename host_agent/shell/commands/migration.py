@@ -20,6 +20,14 @@ Safety: the source owns the guest as long as any part of it remains there. The d
 its copy only after the source has reported that nothing remains (I1). After an interrupted
 hand-over, the source can therefore safely resume the guest.
 
+Until libvirt has cleaned up, the VM's next command waits, and so does a migration back. A host
+without the proxy, or one that cannot parse libvirt's status file, waits for libvirt before it
+reports.
+
+libvirt cannot mirror a read-only disk, such as the cloud-init disk. It is copied before the guest
+is sent, and the source only changes its path in the definition. Another pool reads it over NBD.
+Attaching it read-write would let a guest change its own seed.
+
 See docs/design/migration.md#the-hand-over.
 """
 

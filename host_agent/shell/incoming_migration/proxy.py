@@ -10,6 +10,17 @@ Safety: a client must present an unrevoked certificate, issued by this pool or b
 a guest is expected. A guest is accepted only while the leader confirms that it is migrating to this
 host from that client. The client's certificate must belong to the guest's source pool.
 
+Limits:
+
+- A migration fails if the destination's agent stops, and the guest stays on the source.
+- The persistent definition that libvirt also sends is derived from the live one. The definition at
+  the start could name an ejected CD, or former backing files.
+- An adopted guest with devices that vmpool never creates, such as a network serial port, cannot
+  migrate until its next start.
+- A manual `virsh migrate` works only over `qemu+ssh`.
+- The proxy disconnects the source if its own libvirt does not answer in time. If the source's
+  libvirt hangs, or still waits for its connection, the task ends when that wait does.
+
 See docs/design/migration.md#the-migration-proxy.
 """
 

@@ -4,6 +4,9 @@ core/control/storage_heartbeat.py describes the protocol and its safety. Storage
 indefinitely, which blocks one thread. A heartbeat file is written in place, and is reopened for
 every read so that NFS clients revalidate their cache. An incomplete or damaged file counts as
 missing. So does a damaged slot of a volume.
+
+A heartbeat's volume stays active, and each host takes the first free slot. A collision only delays
+a heartbeat.
 """
 
 import contextlib

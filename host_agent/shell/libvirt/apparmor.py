@@ -17,6 +17,13 @@ backing images are denied. The state is in the files, so it survives a restart o
 The functions do nothing for a domain without such a profile. They raise SrBackendFailure if the
 profile cannot be changed. Calls for one domain must not overlap.
 
+The original profile is `libvirt-UUID.vmpool-original`, and an administrator's changes to the
+modified one are lost. The agent also appends to the generated file: deny rules after a live
+snapshot and before a hot-plug, the new disk after a switch to a mirror, and `/dev/vhost-net` before
+a first virtio NIC. It removes the rules of old volumes, whose device numbers are reused. libvirt 9
+keeps the rule of an unused mirror for a while, but the device cgroup still denies it. libvirt can
+grant nothing during a commit, so a hot-plug, a CD change or a dump aborts it.
+
 See docs/design/storage.md#apparmor.
 """
 

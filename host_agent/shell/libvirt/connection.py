@@ -8,6 +8,11 @@ libvirt refuses most operations on a sleeping guest, so those methods wake it fi
 (docs/design/guests.md#clocks-mtu-and-sleep).
 
 libvirt delivers events on one thread per process, so event callbacks must not block.
+
+A guest that was woken stays awake. If libvirt has missed a wake-up, a command stops and continues
+the guest. A console runs beside commands, so it sends only the wake-up event. `VM_ASLEEP` follows
+from inventories, because the guest controls how often it sleeps. A guest that falls asleep while
+libvirtd is down shows as paused, and `VM.unpause` wakes it. One that hibernates has powered off.
 """
 
 import contextlib

@@ -13,6 +13,9 @@ to both locations, so that the pool can choose either one after a failure
 Safety: every start and every arrival on a host begins a new generation, and only the copy of the
 highest generation is valid. A host that finds a higher generation in the store discards its own
 state, so it cannot overwrite newer state.
+
+If the pool's shared `storage_directory` changes, each agent transfers the copies, leaves the old
+ones, and watches them while other hosts may write there.
 """
 
 import asyncio

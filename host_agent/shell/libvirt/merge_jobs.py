@@ -9,6 +9,10 @@ QEMU before 10.0.10 crashes on `query-named-block-nodes` between the end of a bl
 libvirt's dismissal of that job (docs/design/storage.md#merges). libvirt sends this query for its
 bulk disk statistics, for a disk's size, and for snapshots, copies, pivots, migrations and merges of
 any disk. Use `read_disk_stats` for statistics, and abort all merges before the other operations.
+
+The agent therefore reads statistics with `query-blockstats`, which taints guests with
+`custom-monitor`, and leaves unmanaged domains without disk metrics. `virDomainBlockStats` would
+take a call for each disk. A guest has at most one merge.
 """
 
 import time

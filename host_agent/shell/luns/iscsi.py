@@ -8,6 +8,10 @@ iscsid, so no record or password is left on disk.
 
 The sessions have an interface name of their own. That distinguishes them from the machine's
 sessions, which are used if they exist, but are never closed.
+
+The CHAP password is only in `/run`, so after a reboot a host connects when the leader attaches the
+SR. A udev rule keeps the machine from activating what it finds on these LUNs, or inside guests'
+disks.
 """
 
 import asyncio

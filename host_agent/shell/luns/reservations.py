@@ -16,6 +16,9 @@ unconfirmed path, so that the next agent withdraws the registration if this one 
 
 The array may assign a path's LUN number to another LUN. A path is therefore asked for its identity
 when keys are read or registered through it, and is removed from the kernel if that has changed.
+
+Each LUN's multipath device has a file in `/etc/multipath/conf.d`. `recheck_wwid` finds a path that
+now leads to another LUN, and also applies to the machine's own LUNs of that model.
 """
 
 import asyncio

@@ -9,6 +9,9 @@ tap device with a smaller MTU joins a bridge, the bridge's MTU is changed and re
 Internal bridges are exempt. The host sends nothing on them, and forwarding depends only on the MTUs
 of the ports.
 
+Raising the bridge's MTU after the tap device has joined would fail if the agent died. A pinned
+bridge no longer follows its uplink, and the agent reports the smaller of the two.
+
 See docs/design/guests.md#clocks-mtu-and-sleep.
 """
 

@@ -9,6 +9,20 @@ occupy the threads of libvirtd, which all guests need, for as long as a cluster 
 
 Measuring the pool needs a slow program. Snapshots and deletions therefore report the SR's sizes as of
 the last measurement.
+
+Decisions use `rbd`'s exit code, and parse no message. Hosts need `ceph-common`, and all clients
+Ceph 13 or later.
+
+`rbd` gets 15 s to connect, and 60 s for each request, so a stall fails a copy while guests wait.
+QEMU opens an image without a timeout, so the agent checks Ceph first, except for sharable disks. A
+full pool delays writes, so after 5 s the agent reads its flags and fails with `SR_FULL`. Its disks
+cannot be copied or backed up, but one without clones can be deleted. An SR's size allows for
+replication and quotas.
+
+A mirror needs equal sizes, so an image has the disk's exact size, and `detect_zeroes` keeps the new
+disk thin. libvirt's backup job cannot write to Ceph, so a live `VDI.copy` there is a synchronous
+mirror. With QEMU 7.2, a live copy of a clone to another SR type allocates the whole size. A disk
+that leaves Ceph gets its new SR's default format, unless it is sharable or was requested as raw.
 """
 
 import asyncio

@@ -4,6 +4,15 @@ Whether the new VM keeps the identity of the original depends on the import mode
 original still exists (rules/copying/derivation.py). The VM and all its devices are created in one
 batch of events, so a failure never leaves a partial VM to clean up. Alerts about the new VM list
 the settings that were dropped or adjusted.
+
+- A restored VM keeps its identity if its pool no longer has that UUID or MAC seed, or with
+  `restore=true`. In another pool it gets new MAC addresses, unless the user confirms that the old
+  pool is off.
+- Networks are matched by UUID, name or mapping, and by a bridge's name only if that was chosen
+  explicitly. A missing one fails a restore, and an import gets an internal network.
+- An alert lists the lost settings. `generation_id` changes with each return to an earlier state.
+- A copy with a static address gets `VIF.disconnected`. The locking mode `disabled` would overwrite
+  its lock, and only a pool-operator could connect it.
 """
 
 from collections.abc import Iterator

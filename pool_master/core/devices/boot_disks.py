@@ -4,6 +4,8 @@ The flag had no effect in 0.3.0, so an existing VM may have it on another disk t
 boots. It therefore counts only after a call has made a later disk the first bootable one, which
 sets `platform:boot-flags`. Backups, clones and migrations carry that key. A paravirtual guest from
 XenServer gets it at its import (docs/design/guests.md#the-boot-disk).
+
+Flags that were already so count after `VBD.set_bootable`.
 """
 
 from collections.abc import Iterable

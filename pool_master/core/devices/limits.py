@@ -10,6 +10,10 @@ hot-plug need no mark, because their commands contain the current limits.
 Safety: only the success of the last attempt removes the mark, and each change of a limit forgets
 that attempt. A change is therefore never lost, whichever values a command in flight has.
 
+For a VBD, `kbps` and `iops` are extensions. The change is not in `current_operations`. A guest
+keeps its old limits during a migration. Placement assumes that each kernel can limit NICs, as
+Debian's do.
+
 See docs/design/guests.md#rate-limits.
 """
 

@@ -3,6 +3,11 @@
 Clients never choose destination SRs (docs/design/migration.md#mirrored-disks). They show the plan,
 and request it with the option MOVE_DISKS of VM.pool_migrate. A plan does not mean that the VM can
 migrate.
+
+Only disks that the destination cannot access move, unless the user names an SR. The SR of the VM's
+replica comes first, because only changes are sent. Local SRs come before shared ones, on which high
+availability depends. Sizes are the last measurement, or a thick volume's full size, and the
+destination still checks its space.
 """
 
 from typing import Final, NamedTuple

@@ -16,6 +16,22 @@ Safety (I56):
   flushed by then, and ends the task. The temporary disks then have the old images. After a failure
   they have the new ones. In both cases each disk keeps exactly one image.
 
+`VM.migrate_send` plans them when it is accepted. `VM.copy`, `VDI.copy` and `VDI.pool_migrate` do
+the same if no host has both SRs, and one operation does not suffice.
+
+- A running guest migrates last, and QEMU mirrors only its top images. The snapshots follow if its
+  disks have switched, unless the destination has failed. Its memory is reserved only in that step,
+  which can therefore fail. Meanwhile it cannot be snapshotted or backed up.
+- Memory images are sent like disks, so a suspend or checkpoint prefers any SR with files to the
+  host's suspend directory.
+- The leader relays TPM state, which is never in the log. The source deletes it after the switch. A
+  running guest carries its own.
+- Replicas and working snapshots stay behind. The next backup or replica is a full copy.
+
+A failed move starts from the beginning. A move fails without waiting if its destination is
+unreachable at the end, or is being removed. It also fails if the guest stops for a restart while an
+unplugged writable disk is locked, and the guest then starts again.
+
 See docs/design/migration.md#moves-with-snapshots.
 """
 

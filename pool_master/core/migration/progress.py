@@ -6,6 +6,14 @@ adds at most one event per percent and per throttling step, and one per REFRESH_
 The source host also measures the time without progress, so a change of leader does not affect it.
 A cancellation is only a request: the source's result still decides the hand-over (hand_over.py).
 
+A migration makes progress while data moves in a pass that is smaller than all earlier ones. A new
+agent measures from zero, and the memory keeps its last rate. If a cancellation takes 10 s, the
+agent closes the disks' connections with QEMU's `yank`.
+
+libvirt limits each disk and the memory separately, and cannot change a disk's limit. Disks
+therefore get fixed shares, and the memory gets the rest, as estimated from the guest's writes. The
+limit applies to each migration, and disks of unequal size do not exhaust it.
+
 See docs/design/migration.md#network-bandwidth-and-stalls.
 """
 

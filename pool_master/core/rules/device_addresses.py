@@ -3,6 +3,10 @@
 The pool chooses the address of each new NIC and disk from the record alone. Any host therefore
 gives the device the same address, even if the report of the first host is lost.
 
+A new device's address is logged before a hot-plug. For a VM without a record, an import, a restore
+or an upgrade computes what libvirt would assign at the next start. A contract test compares the
+two. A device that takes over a number gets its address and serial number at the next start.
+
 See docs/design/guests.md#device-addresses.
 """
 

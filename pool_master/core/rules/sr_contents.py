@@ -2,6 +2,13 @@
 
 `SR.VDIs` does not show which VMs, snapshots and replicas depend on an SR, and it omits TPM state.
 The same list names the losses of a removal, and tells an evacuation what is left to move.
+
+An evacuation with `move_disks=all` ejects the host's ISOs last, so a failed evacuation leaves them
+in the remaining VMs. Snapshots keep them, and a revert ejects a CD with which the VM cannot start.
+A snapshot remembers a lost disk, and a revert then refuses to detach the VM's disk.
+
+`pool.eject` and `SR.forget` themselves refuse no loss: clients detach SRs on purpose, and nothing
+is erased.
 """
 
 from collections.abc import Container, Iterator, Sequence

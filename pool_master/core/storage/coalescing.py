@@ -15,6 +15,10 @@ locked. An operation that needs such a disk cancels the merge, and waits until t
 reported the end or has been declared dead (I17). A live commit gives the guest's QEMU write access
 to backing images, so it does not start if another VM depends on them.
 
+A disk has at most one image for each snapshot or clone that shares its data, plus one. A suspended
+VM must wait for space for a pull. A cancelled commit starts over, and an alert reports a merge that
+replication keeps interrupting. Failures are retried after 10 s to an hour.
+
 See docs/design/storage.md#merges.
 """
 

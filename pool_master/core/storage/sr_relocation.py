@@ -11,6 +11,11 @@ Safety: the call is refused while a guest or an operation could use the SR, and 
 plugged until it has ended. Commands name the location, so a host that was down uses the new one.
 rules/storage/relocated.py covers the directories that hosts use without a command.
 
+Hosts never contact an old NFS server. They unmount it lazily, and abandon plugs and scans, but no
+write. Backing files have relative names, and a resume replaces the saved paths. The agents'
+configuration follows `pool.relocated_directories`, and the leader refuses a host that still reports
+a former directory.
+
 See docs/design/storage.md#relocation.
 """
 

@@ -10,6 +10,11 @@ into the VM's settings. The rest stays pending until a start or a reboot finds r
 Safety: the settings change only with the domain, so they always cover what the guest can use. A
 pending size reserves nothing, and restarts after a failure ignore it. See
 docs/design/guests.md#sizes.
+
+The command has totals, so it can be repeated, and an inventory corrects a lost result. The host
+decides whether the domain has the headroom, since it may come from a checkpoint or another pool. A
+start without room for it falls back to the old size, with an alert. A reboot reserves the larger of
+the two, because the guest may refuse to shut down.
 """
 
 from typing import Annotated, Final

@@ -6,6 +6,10 @@ The commit that creates the template also marks it, and follows the verification
 The user's scope does not apply. The disk is thus in no scope while it is written, and a scoped user
 cannot change an image that other users will boot.
 
+One task downloads an image, and others wait for it. An election restarts the download. A scoped
+user can download one copy of each image, and a refresh needs a role for the whole pool. There is
+one copy per pool, so a VM on another host's local storage is a full copy.
+
 See docs/design/guests.md#cloud-init-and-images.
 """
 

@@ -3,6 +3,21 @@
 Other VMs' seeds are read only if that VM's seed has an address. If a seed cannot be read, the copy
 is created, but does not start until a later attempt succeeds
 (docs/design/guests.md#cloud-init-and-images).
+
+The seed's VBD lists the addresses in a user's network data that name no MAC address, which each
+copy would take. Like the setting `static-address`, it gives the position of each NIC after the
+first, as in `192.0.2.7@1`. The address of a bond, VLAN or bridge counts for each NIC below it. A
+name such as `ens4` gives only the order of the NICs, so its address counts for each position that
+is possible.
+
+A seed from 0.3.0 has an empty list, and one from an OVA is an ordinary small disk. The leader reads
+such a disk before its VM is copied, or when it is imported as a copy, and records the addresses or
+`none`. Only if it finds an address does it read the other unread seeds, whose VMs may have it.
+Reading them all at an update would lock a disk of every VM. An existing VM gets `static-address` in
+the same commit, so it starts as before. If one in its networks cannot be read within 20 seconds,
+the copy's VBD gets `seed-check=pending` in the commit that creates it. Each start then repeats the
+reading, and is refused until that succeeds. Refusing the copy itself would also stop restores and
+templates.
 """
 
 import asyncio

@@ -7,6 +7,10 @@ with the disk's content IDs, and is never used as a path (I29).
 
 `Qcow2Delta` reads any delta from a complete file. `DeltaDecoder` reads a host's export in one pass.
 
+The backing file's name is the base's UUID. A header extension has the image's own, and says whether
+it is a whole disk, which alone empties the destination. A delta has version 3, clusters of 64 KiB
+and no compression. It takes at least 256 KiB, and 64 KiB for each changed 512 MiB.
+
 See docs/design/storage.md#qcow2-deltas.
 """
 

@@ -3,6 +3,9 @@
 The master sends all requests. At most one read and one write are outstanding per console, each of
 limited size, so neither side needs large buffers. If a response is lost, the console is closed and
 the request is not retried, because data could be duplicated or lost.
+
+Reads and writes have at most 64 KiB, which gives tens of MiB/s. After a migration, the old location
+returns HTTP 404.
 """
 
 from typing import Final

@@ -13,6 +13,18 @@ and the transfer ends if no client connects within CONNECT_TIMEOUT_S. A connecte
 slow: IDLE_TIMEOUT_S applies only while its machine does not respond.
 
 The `owner` in a request is the user against whose quota the host counts the client's connection.
+
+In a direct transfer, one thread of the host moves the data with `sendfile` or `splice`, and an
+import writes only while the lease holds. A separate process packs a VM's archive. For a VM's
+import, the host sends the index, the leader records and creates the objects, and any leader removes
+them after a failure. Xen Orchestra names its task only in an empty first request, so that is
+redirected too. For NBD, the agent does the handshake, because qemu-nbd would list the secret names
+of exports.
+
+A redirect cannot lead from HTTPS to a host without a certificate, or to another machine's loopback,
+and a client that has begun to send from a pipe cannot repeat it. The leader then forwards an
+import, with pauses for other calls, or relays over NATS, with four requests of 512 KiB outstanding.
+That costs it about 7 ms of CPU time per MiB.
 """
 
 from typing import Final

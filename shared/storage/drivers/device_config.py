@@ -2,6 +2,8 @@
 
 Each driver has a module in this package, which alone knows the meaning of its keys. Other code gets
 a `DeviceConfig` from `SrType.parse`, and works for every type.
+
+Other code treats an RBD image as a disk with `network_access`, and a house rule enforces that.
 """
 
 from abc import ABC, abstractmethod

@@ -14,6 +14,11 @@ Safety: the copy is unblocked only in RELEASED, and only if the original has sta
 the last pass. The original is powered on only before RELEASED, or after the pool has reported the
 new VM as blocked and halted. Without the state file, the VM's mark and its block in the pool still
 show that it is in use (pool_copy.py).
+
+A locked state file selects the VM to write to, and an unfinished copy is useless without it. The
+copy must have the import's block, and must never have run. Any user can set
+`other_config:vmware-source`, so that key only makes commands refuse. If the pool is unreachable
+when a cutover fails, the original is restored if the copy was blocked at the last check.
 """
 
 import time

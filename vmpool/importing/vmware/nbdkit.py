@@ -2,6 +2,11 @@
 
 That plugin cannot pin a certificate or renew a session, and does not check that a response has the
 requested range. It therefore sends its requests to a private socket, and `Session.fetch` does that.
+
+The proxy allows four connections. Only the `vddk` plugin gets the password. Behind a vCenter, each
+ESXi host would need its own, so a plan can name the host instead. Only a snapshot shows whether a
+server serves a running VM's disks, so `plan` announces a cold import for `curl`. A plan's VMs are
+processed in turn.
 """
 
 import json

@@ -13,6 +13,12 @@ Safety: a list may contain unchanged blocks, because their content is read from 
 - Every extent counts, whether Ceph calls it data or a hole. Ceph 16 confuses the two after a discard.
 - No diff crosses the creation of a clone. It would omit the discards that hide data of the parent.
 
+Ceph 16 reports a discard as data (https://tracker.ceph.com/issues/63770). After a revert or a move,
+without the feature `fast-diff`, or if `rbd` runs out of memory, the host compares the data for up
+to 30 minutes and sends the rest, and `VDI.list_changed_blocks` returns all data. A diff sends a
+request for every 4 MiB, and takes 60 bytes for each range. The first write to an object also lists
+the zeros before it.
+
 See docs/design/storage.md#ceph.
 """
 

@@ -17,6 +17,10 @@ its clones. No race between hosts can therefore destroy data. A marker is create
 that it covers, and is removed after them, so a repeated call finds the unfinished work. Only images
 and snapshots with the names above are ever changed.
 
+A new disk with more than 16 ancestors is flattened. A disk with a foreign snapshot is not deleted.
+Single names are read from `rbd_directory`, and only `rbd du` lists the pool. A stray snapshot goes
+with the next snapshot or the disk.
+
 See docs/design/storage.md#ceph.
 """
 

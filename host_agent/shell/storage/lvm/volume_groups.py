@@ -13,6 +13,16 @@ any I/O is in flight. Every decision about a change is made under the lock, from
 read under the lock. A draft is claimed from before its creation until it is complete, so a draft
 that no host has claimed is abandoned.
 
+- An incomplete or deleted volume has the tag `vmpool.draft`, and is never opened. A scan removes
+  unclaimed drafts, volumes that the log calls abandoned, and merged images that were still open. It
+  is repeated a minute later while an abandoned draft remains. It reads headers from the LUN, and
+  activates nothing.
+- LVM is never killed while it changes metadata, and a file lock shows any agent when it has ended.
+  A deletion that failed can thus still take effect. A scan a minute later marks the disk as
+  missing.
+- Commands for a LUN see only that device, and `lvm.conf` is unchanged. Nothing activates the
+  volumes automatically.
+
 See docs/design/storage.md#lvm.
 """
 

@@ -4,6 +4,8 @@ A volume is claimed and activated like a disk, so storage fencing covers it too.
 running guest stays active, so that its copies need no leader. A volume becomes complete only after
 it has a valid record. A volume without one is therefore damaged, and never counts as an empty TPM.
 
+An SR with VTPMs cannot be destroyed.
+
 See docs/design/storage.md#luns.
 """
 

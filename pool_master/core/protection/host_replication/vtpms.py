@@ -23,6 +23,8 @@ Safety:
   heir that has none, and deletes only what it has copied. A replica's UUID derives from the name of
   its first image, so the pool also finds the state of a replica that is newer than its backup.
 
+Swapping the names of the two states, instead of copying them, would confuse a restored pool.
+
 See docs/design/guests.md#tpm-state.
 """
 

@@ -3,6 +3,9 @@
 The choice cannot cause split brain. A host relies on the heartbeat only if every peer has
 acknowledged one of its own requests there, so hosts that use different SRs merely get no promises.
 
+The pool chooses the SR that is in use, or the first shared SR that all live hosts have plugged. The
+choice lasts until that SR is removed, or `vmpool pool storage` is run. Lease grants carry it.
+
 See docs/design/storage.md#relocation.
 """
 

@@ -4,6 +4,11 @@ A new guest gets only the features that all hosts offer, so that it can migrate 
 in a XenServer pool. A guest that was booted with more features can run or resume only on hosts that
 have them, until it is shut down. A VM keeps the machine type of its first boot
 (docs/design/migration.md#cpu-features-and-machine-types).
+
+Hosts report their features in `host.cpu_info`, without those that prevent migration, such as
+`invtsc`. Emulated CPUs are the same everywhere. Migration, evacuation and resume first check
+`last_boot_CPU_flags`, and name the missing features. `force` does not skip that, because the host
+would reject the guest anyway. Hosts list their machine types in `host.software_version`.
 """
 
 import re

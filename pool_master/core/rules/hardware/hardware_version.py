@@ -3,6 +3,10 @@
 `platform:hardware-version` selects a VM's default devices, so that an update of vmpool never changes
 the hardware of an existing VM (docs/design/guests.md#hardware-versions). A VM without the key has
 version 1.
+
+Clients ask `VM.get_latest_hardware_version`. The default templates keep version 2, and their clones
+get the latest, so an update changes no record. Clients also restore VMs with `VM.create`, so it
+adds the key only without a sign of an existing VM. A mistake only gives a new VM version 1.
 """
 
 from collections.abc import Mapping

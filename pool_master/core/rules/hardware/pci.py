@@ -11,6 +11,11 @@ Safety: the choice is in the event log before any host sees it, so concurrent st
 leaders find the card taken (I45). A release applies to one piece of hardware. A requested address
 stays bound to the hardware of the VM's first start with it.
 
+A card consists of the functions that cards and IOMMU groups connect, without bridges. A virtual
+function belongs to none. Requests are strings in protected settings (I37), because clients write
+them so. Clones and imports lose their addresses. A report logs only the functions that have
+changed.
+
 See docs/design/guests.md#pci-devices.
 """
 

@@ -4,6 +4,13 @@ The RTC behaves like a battery-backed one: once the guest has set it, only the g
 pool must not shift it for daylight saving time. Windows does that itself, also at its first boot
 after the change, so the clock would move twice (Microsoft KB 899855,
 docs/design/guests.md#clocks-mtu-and-sleep).
+
+`platform:localtime` supplies the offset only until the guest sets one. A change is lost if the
+guest stops before an agent has seen it, or, in version 1 without an offset, while no agent runs.
+
+After libvirt's event "resumed", the host corrects a wrong system clock, so no operation needs a
+step for it. A guest with an offset of 15 minutes or more reads its RTC instead, unless it runs
+Windows, because it would write the host's time to the RTC.
 """
 
 from datetime import datetime

@@ -6,6 +6,14 @@ moves to another shared SR with the VM's disks.
 
 If the VTPM directory is local to each host, a VM with its state there must have a disk on a
 non-shared SR. Otherwise the VM could start on a host that lacks the state, and fail.
+
+A VM without disks gets any shared SR. The SR cannot be unplugged where the VM runs. It cannot be
+forgotten while it has the state of a VM whose disks are elsewhere. The state returns to a host's
+directory only if that host lacks the state's SR. A host then deletes the unused copy, before any
+other move. A host failure can leave one.
+
+A destroyed VTPM's state is removed like a stale domain, and until then the VM gets no new one.
+Another pool refuses a VM whose state it already has, which the source would delete.
 """
 
 from collections.abc import Callable, Iterable, Sequence

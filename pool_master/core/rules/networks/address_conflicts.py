@@ -4,6 +4,12 @@ A user's request that would create such a pair is refused. The pool's own starts
 a stopped guest is worse than a pair that has run before. They create no new pair, because a VM
 holds the addresses of all its connected NICs while it runs or awaits such a start. No error names
 the other VM, which may be hidden from the caller (docs/design/guests.md#duplicate-addresses).
+
+The rule covers a start, a resume, a plug, a change of a running guest's NIC, and an incoming
+migration. Halted VMs and disconnected NICs may share an address, as a standby does. A VM awaits a
+start after a failure, at a scheduled time, or after maintenance. No other VM can take them
+meanwhile, and the VM can take no other VM's. That includes unplugged NICs, which each restart
+attaches. An alert covers the pairs that already exist.
 """
 
 from collections.abc import Collection, Iterable

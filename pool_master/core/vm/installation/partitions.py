@@ -3,6 +3,8 @@
 The table is untrusted. Only the disk's first HEAD_BYTES are examined, by slicing, so no content can
 cause an error or much work. A table that is not understood leaves the defaults unchanged.
 
+An MBR with any boot code keeps the BIOS.
+
 See docs/design/storage.md#imports-from-other-hypervisors.
 """
 
