@@ -11,8 +11,12 @@ The tests run vmpool's masters and agents on virtual time, and never contact the
 the same definition and assumptions as in `vmpool ha forecast`.
 
 A test that would check nothing raises `InvalidTest` instead of passing
-(docs/design/testing.md#the-forecast). This module is not a pytest plugin, so it has no effect on
+(docs/design/placement.md#the-forecast). This module is not a pytest plugin, so it has no effect on
 test suites that do not import it.
+
+Generated failures are permanent by default, and Hypothesis discards those that stop no protected
+VM. A failed assertion saves its scenario. A pytest plugin would rewrite the assertions of any
+user's package named `shared`.
 """
 
 import gc

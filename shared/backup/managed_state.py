@@ -4,6 +4,8 @@ The master stores these values in fields of VMs, disks and networks that no sett
 the jobs read them from the API. XenAPI has no nested records, so each value is sent as a map of
 strings, which is empty for an object without that state.
 
+`VM.get_resume_points` keeps the frequent changes of resume points out of the VM's record.
+
 See docs/design/backups.md#the-engine.
 """
 

@@ -12,6 +12,10 @@ Safety:
 - That is no proof that it has stopped. The store's locks and `claim` guard against its late writes.
 - A VM that fails on an assistant is only postponed, because the cause may be that machine.
 
+The machine with the fewest VMs, stalled or not, gets the next. After a failure on an assistant, the
+coordinator repeats the VM at the end, without an alert. Three failures in a row pause the assistant
+for 5 minutes.
+
 See docs/design/backups.md#several-masters.
 """
 

@@ -1,4 +1,8 @@
-"""TCP keepalive, and queries of the kernel's state for a connection."""
+"""TCP keepalive, and queries of the kernel's state for a connection.
+
+A slow peer is no failed peer. A host aborts a stalled transfer after a minute only if the peer's
+kernel does not respond, and otherwise keeps the disk locked for 15 minutes.
+"""
 
 import fcntl
 import select

@@ -4,7 +4,14 @@ Runs the planted mutants, and a random sample of the generated ones, each in a s
 command to resume it. The exit code is 1 if a planted mutant survives, or if the sample's score
 without harmless mutants is below the target.
 
-See docs/design/testing.md#mutants.
+Only function bodies are mutated, without annotations, assertions, logs, metrics and messages. Code
+whose tests need root, Ceph or a guest is left out. Only the tests that reach a statement run, and a
+mutant that none reaches survives. A failure must be confirmed against the unchanged code, and a
+timeout counts only if that needs less than half of it. The score is the caught share of a uniform
+sample. Its target is 90 % without the harmless survivors. Most mutants cause a type error, so the
+report also has the score without them.
+
+See docs/development/tests.md#run-mutation-tests.
 """
 
 import argparse

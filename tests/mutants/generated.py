@@ -4,7 +4,10 @@ Like mutmut, this module mutates only functions. It leaves out their signatures,
 assertions, log calls, metrics, and the text of messages. It adds one operator, which mutmut lacks:
 the deletion of a call, a `raise` or an early exit.
 
-See docs/design/testing.md#mutants.
+mutmut's operators are no public API, so its version is pinned. cosmic-ray would generate eleven
+mutants for each operator, and drop no argument.
+
+See docs/development/tests.md#run-mutation-tests.
 """
 
 import re

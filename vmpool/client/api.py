@@ -7,6 +7,10 @@ response of another pool is no more trustworthy for having a type.
 `poe docs` generates the declarations in api_methods.py and api_records.py. A reference or a date is
 a `str`. A record from an older leader, or in a backup, can lack fields.
 
+A house rule forbids untyped calls in `vmpool/backup`. Use `record["field"]`, because mypy accepts
+any key in `get`. A backup's records stay plain dictionaries, since they must keep every field of
+any version.
+
 See docs/design/backups.md#the-engine.
 """
 

@@ -8,6 +8,11 @@ and domains that the pool does not manage.
 Every change of the overhead is an event, and changes the failover plan. The measured usage is
 therefore rounded up to a coarse step, and counts only after it has lasted.
 
+The ZFS ARC shrinks on demand. If the allocatable memory shrinks, guests keep their place, also
+across a reboot. Hosts that share a kernel, as in the lab, each offer the whole machine. An OOM kill
+is recognized by its PID in the kernel's log, because libvirt reports a crash and removes the cgroup
+with its counters.
+
 See docs/design/placement.md#memory.
 """
 

@@ -10,8 +10,8 @@ Safety: the captures of an interrupted attempt are never combined with later one
 discards them, unless a complete disk proves that the attempt had captured everything.
 
 A hold lasts about a second, at most 30 s, or until a checkpoint's memory is saved. An interrupted
-snapshot whose guest has already switched overlays fails, and leaves nothing. Memory images need an
-SR with files, but an HA restart does not.
+snapshot whose guest has already switched overlays fails, and leaves nothing. A checkpoint's memory
+image needs an SR with files.
 
 See docs/design/storage.md#ceph.
 """

@@ -5,6 +5,8 @@ must first record the allocation. If a guest writes all over its disk, large clu
 writes rare. However, copy-on-write copies a whole cluster, so large clusters pay off only if the
 guest changes most of their content. The image that the guest has written to so far serves as the
 prediction.
+
+Subclusters are no faster.
 """
 
 from collections.abc import Sequence

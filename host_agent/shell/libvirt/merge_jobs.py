@@ -10,9 +10,9 @@ libvirt's dismissal of that job (docs/design/storage.md#merges). libvirt sends t
 bulk disk statistics, for a disk's size, and for snapshots, copies, pivots, migrations and merges of
 any disk. Use `read_disk_stats` for statistics, and abort all merges before the other operations.
 
-The agent therefore reads statistics with `query-blockstats`, which taints guests with
-`custom-monitor`, and leaves unmanaged domains without disk metrics. `virDomainBlockStats` would
-take a call for each disk. A guest has at most one merge.
+`read_disk_stats` uses `query-blockstats`, which taints guests with `custom-monitor`, and leaves
+unmanaged domains without disk metrics. `virDomainBlockStats` would take a call for each disk. A
+guest has at most one merge.
 """
 
 import time

@@ -10,6 +10,22 @@ report new measurements before either takes part in another move.
 
 No move makes any placement rule less satisfied, so affinity_moves.py has no reason to undo it.
 
+- `HostLoadChanged` lets a new leader continue the 15 minutes, after it has waited two minutes for
+  reports. A migration carries its reason in its arguments. `VM.pool_migrate` would record none, tie
+  the VM to its destination, and perhaps copy disks.
+- Only a measurement by the VM's current host, of its current incarnation, makes a host busy. On a
+  destination, a VM without one counts with all its VCPUs. Both errors avoid a move.
+- Every recorded load stays in the log, so hosts smooth it to fewer than 100 changes a day.
+  `VM_metrics.VCPUs_utilisation` can therefore be hours old. After a migration, the pool waits for
+  two windows and the destination's first measurement. Relief comes 16 to 22 minutes after an
+  overload begins, or later for fluctuating guests, and each further move takes seven more.
+- Starts rank hosts in bands of 20 % load. The plan, restarts and evacuations use bands of 100 %,
+  because finer ones pack memory differently and could lose a plan. A start that would break the
+  plan is tried again with those.
+- After a search without a move, the leader delays the next by up to 30 s, so that searches take
+  about 3 % of its time. Slow recommendations are cached for a minute, or until a migration starts
+  or ends.
+
 See docs/design/placement.md#load-balancing.
 """
 

@@ -5,7 +5,7 @@ boots. It therefore counts only after a call has made a later disk the first boo
 sets `platform:boot-flags`. Backups, clones and migrations carry that key. A paravirtual guest from
 XenServer gets it at its import (docs/design/guests.md#the-boot-disk).
 
-Flags that were already so count after `VBD.set_bootable`.
+If a later disk was already the first bootable one, the flags count after `VBD.set_bootable`.
 """
 
 from collections.abc import Iterable

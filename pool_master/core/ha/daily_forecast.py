@@ -8,7 +8,13 @@ Safety: while HA is enabled, only a result can end a risk. A run that fails, ski
 never starts leaves the known risks as they are. A run that fails or never starts also raises an
 alert.
 
-See docs/design/testing.md#the-forecast.
+The job yields to real failures, a paused HA and rolling updates. The summary has room for 3,500 VMs
+and 150 hosts. A missed objective ends with a margin of 5 % or 2 s. If a run is two hours late, the
+leader records a request for it. The run counts as failed ten hours after that request. Counting
+from the due time would raise false alerts, since that can be long past after an update. Scoped
+users get their own entries from `pool.ha_get_forecast`.
+
+See docs/design/placement.md#the-forecast.
 """
 
 from collections.abc import Iterator

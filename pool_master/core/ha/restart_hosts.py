@@ -6,6 +6,9 @@ depend only on the VM, and the hosts that meet a requirement are computed once f
 
 The result must equal that of `placement.eligible_hosts`, for enabled hosts, followed by
 `without_blocked_hosts`. A property test compares them.
+
+A VM's facts depend on no host's state, and only on those values of the pool and of ISOs that
+matter. A replicated VM's are computed again after any change of its SRs or networks.
 """
 
 import functools

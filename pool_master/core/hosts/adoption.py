@@ -9,8 +9,8 @@ Safety: the pending operation prevents any other start of the VM until the host 
 domain. From then on the guest is subject to self-fencing like any other (I12). Whichever component
 fails in between, the domain is either outside the pool's control or belongs to a VM (I1).
 
-`VBD.device` has its device names until the next start. Disks are numbered in boot order, and CD
-drives follow. If all disks are on SATA, `platform:disk_type` puts new ones there too.
+`VBD.device` has the adopted domain's device names until the next start. Disks are numbered in boot
+order, and CD drives follow. If all disks are on SATA, `platform:disk_type` puts new ones there too.
 """
 
 import re

@@ -3,10 +3,10 @@
 None has an Async form, because a task's result is stored in the event log. A host may have been
 compromised, so its responses are limited in size, and cleared of control characters.
 
-The web UI does not call a host up to date if its lists are older than a week. A reboot is needed if
-`/run/reboot-required` exists, or `/boot` has a newer kernel, because Debian creates that file only
-with `unattended-upgrades`. Processes that use a replaced library are not detected, and a tiebreaker
-has no reports.
+The web UI does not call a host up to date if its package lists are older than a week. A reboot is
+needed if `/run/reboot-required` exists, or `/boot` has a newer kernel, because Debian creates that
+file only with `unattended-upgrades`. Processes that use a replaced library are not detected, and a
+tiebreaker has no reports.
 
 See docs/design/monitoring.md#reports-of-hosts.
 """

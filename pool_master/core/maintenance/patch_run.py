@@ -3,6 +3,9 @@
 Both are stored in the pool's `software_update`, with the key `patch`, and run as a job on the
 leader's machine (`vmpool/machine/jobs/pool_patch.py`). No parameter reaches apt.
 
+Read-only users can see the pending packages. The preview of a reboot is a trial of `host.reboot`,
+and the run follows the preview.
+
 See docs/design/installation.md#patches.
 """
 

@@ -16,8 +16,8 @@ Safety (I56):
   flushed by then, and ends the task. The temporary disks then have the old images. After a failure
   they have the new ones. In both cases each disk keeps exactly one image.
 
-`VM.migrate_send` plans them when it is accepted. `VM.copy`, `VDI.copy` and `VDI.pool_migrate` do
-the same if no host has both SRs, and one operation does not suffice.
+`VM.migrate_send` plans the steps when it is accepted. `VM.copy`, `VDI.copy` and `VDI.pool_migrate`
+do the same if no host has both SRs, and one operation does not suffice.
 
 - A running guest migrates last, and QEMU mirrors only its top images. The snapshots follow if its
   disks have switched, unless the destination has failed. Its memory is reserved only in that step,

@@ -13,7 +13,7 @@ Safety:
   only the host knows its outcome. In either case the task ends. New work for a host with release
   0.2.0 is replaced in the same way (rules/outdated_hosts.py).
 
-The leader sends a command again without an acknowledgement, after an agent's start or reconnection,
+The leader sends a command again if it is not acknowledged, after an agent's start or reconnection,
 after an election, and every 10 s.
 """
 

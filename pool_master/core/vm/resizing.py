@@ -13,8 +13,8 @@ docs/design/guests.md#sizes.
 
 The command has totals, so it can be repeated, and an inventory corrects a lost result. The host
 decides whether the domain has the headroom, since it may come from a checkpoint or another pool. A
-start without room for it falls back to the old size, with an alert. A reboot reserves the larger of
-the two, because the guest may refuse to shut down.
+start without room for the pending size falls back to the old size, with an alert. A reboot reserves
+the larger of the two, because the guest may refuse to shut down.
 """
 
 from typing import Annotated, Final

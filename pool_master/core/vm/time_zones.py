@@ -4,9 +4,9 @@ Every schedule stores its own zone, which is the pool's zone at the time of its 
 the pool's zone therefore never moves an existing schedule (docs/design/api.md#time-zones).
 
 `start-at`, `stop-at` and `mail-summary-at` include their zone, so it moves with the VM. Each backup
-records its UTC offset for retention. If two masters have different rules, an election can repeat or
-delay one run. A leader that lacks a zone raises `TIME_ZONE_UNKNOWN`, runs backups and snapshots in
-UTC, and skips starts and stops.
+records its UTC offset for retention. If two masters have different zone databases, an election can
+repeat or delay one run. A leader that lacks a zone raises `TIME_ZONE_UNKNOWN`, runs backups and
+snapshots in UTC, and skips starts and stops.
 """
 
 from collections.abc import Iterator

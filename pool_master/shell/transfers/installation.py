@@ -16,7 +16,7 @@ Safety:
 The parameters may contain passwords, so they exist only in this leader's memory. The next leader
 therefore fails the task instead of continuing it.
 
-Until its last commit, the VM does not exist, is a template, or has its start blocked. Disks and
+Until the last commit, the VM does not exist, is a template, or has its start blocked. Disks and
 NICs are string maps, since XenAPI has no nested records. Uploads use the HTTP handlers, and a
 client that is silent for a minute loses its installation. After a change of leader the task fails
 with `INSTALLATION_INTERRUPTED`, and vmpool's clients start again. `VM.add_disk` is an installation

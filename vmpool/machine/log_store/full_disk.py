@@ -9,6 +9,8 @@ The server shows the failure in one of three ways:
 - Its health check reports the error of a replicated stream or of the Raft meta group.
 - It silently drops the messages of a stream with one replica. A server with such streams is
   therefore restarted whenever its disk has been full.
+
+A very short shortage can go unnoticed with one replica.
 """
 
 import asyncio

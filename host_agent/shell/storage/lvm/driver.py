@@ -7,11 +7,10 @@ is extended again before the image is written.
 No disk shows the previous content of its extents: a raw volume is zeroed, and a qcow2 image never
 reads a cluster that it has not written. volume_groups.py describes the protocol between hosts.
 
-- A writable image has a volume of its full size, so a snapshot needs that much free space until the
-  base has shrunk. A base shrinks only once, under the metadata lock, and not if it is damaged or in
-  use elsewhere.
-- Raw volumes are zeroed, and qcow2 is never preallocated, which would expose old data. A raw disk
-  migrates live to a volume only if its size is a multiple of 4 MiB.
+- A snapshot needs a disk's full size of free space until the base has shrunk. A base shrinks only
+  once, under the metadata lock, and not if it is damaged or in use elsewhere.
+- qcow2 is never preallocated, which would expose old data. A raw disk migrates live to a volume
+  only if its size is a multiple of 4 MiB.
 - Two renames are not atomic, so a clone makes the disk's image the base, and the log records a new
   overlay as its location.
 

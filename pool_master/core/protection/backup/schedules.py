@@ -3,6 +3,11 @@
 No two schedules share a target location. Each schedule has its own working snapshot of a VM, and
 deletes only the backups that it owns (docs/design/backups.md#owners). A schedule can therefore
 neither delete nor depend on the data of another schedule or pool.
+
+Only one snapshot of a VM is taken at a time. Each VM's scrub date is in the event log.
+`VBD.exclude_from_backups` survives moves and reverts, and a clone keeps it only for a
+pool-operator. The working snapshot omits such a disk, so it pins no data. A restore creates an
+empty one, of full size on a thick SR.
 """
 
 import re

@@ -7,6 +7,9 @@ changed fails over with the wrong data, or runs at both sites.
 This module has the checks for writes, which reach the hosts without changing a record.
 api/guards/managed_copies.py checks the changes of records.
 
+Lower roles write to no snapshot of a disk, or they could rename one after a job's check. A snapshot
+that loses a disk becomes an ordinary one in the same record.
+
 See docs/design/backups.md#copies-and-networks.
 """
 

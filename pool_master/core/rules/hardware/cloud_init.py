@@ -12,14 +12,14 @@ The user, the password and the installation of the guest agent are vendor data t
 thus reaches the guest unchanged, and overrides them (docs/design/guests.md#cloud-init-and-images).
 
 A script installs the guest agent, since the user's `packages` would replace a list. The leader
-hashes the password with libxcrypt's SHA-512 crypt. cloud-init writes that match into the guest
-once, so a new seed disk could not move the address to another MAC address, and the pool refuses
-that change instead.
+hashes the password with libxcrypt's SHA-512 crypt. A static address matches the first NIC's MAC
+address. cloud-init writes that match into the guest once, so a new seed disk could not move the
+address to another MAC address, and the pool refuses that change instead.
 
 Clones share the seed, so a network configuration cannot name a MAC address, and only netplan has
-name patterns. A boothook therefore makes networkd identify by MAC address. Only VMs of hardware
-version 2 or later get it, because it can change an address. At its first boot, a guest may briefly
-hold a second lease.
+name patterns. The change of networkd is therefore a boothook. Only VMs of hardware version 2 or
+later get it, because it can change an address. At its first boot, a guest may briefly hold a second
+lease.
 """
 
 import json

@@ -7,7 +7,7 @@ the other VM, which may be hidden from the caller (docs/design/guests.md#duplica
 
 The rule covers a start, a resume, a plug, a change of a running guest's NIC, and an incoming
 migration. Halted VMs and disconnected NICs may share an address, as a standby does. A VM awaits a
-start after a failure, at a scheduled time, or after maintenance. No other VM can take them
+start after a failure, at a scheduled time, or after maintenance. No other VM can take its addresses
 meanwhile, and the VM can take no other VM's. That includes unplugged NICs, which each restart
 attaches. An alert covers the pairs that already exist.
 """

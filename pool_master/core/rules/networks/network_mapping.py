@@ -6,6 +6,10 @@ only isolates the guest or fails with an error. A match must therefore be unambi
 
 A bridge name alone is no evidence: `br0` can be the DMZ in one pool and the hosts' network in
 another. It counts only between networks that no user has named.
+
+A scoped user's import omits the NIC, because that user could otherwise create the network for
+another team's later import. The link state is part of a NIC. Only a VM without a source gets a
+default network.
 """
 
 import re

@@ -8,8 +8,8 @@ The predicates in rules/allowed call these functions. Merges, moves and failover
 images without asking them, and therefore work as for any other VM.
 
 A disk cannot even be unplugged, because a refused removal would then leave the guest without it.
-Only a VM that takes its original's place inherits it, and the cleanup of a failed import ignores
-it.
+Only a VM that takes its original's place inherits the protection, and the cleanup of a failed
+import ignores it.
 
 - A revert replaces a disk that the snapshot has, and is refused for any other. Keeping that disk
   attached could give the guest two copies of one file system.

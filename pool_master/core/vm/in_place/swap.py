@@ -14,6 +14,11 @@ Safety: the operation locks both VMs and all these disks, so the checks at its a
 valid. If a host is lost in step 2, another one repeats it. Without one, the result is unknown, so
 the swap is committed, which keeps the saved state, and the task fails.
 
+A disk is recognized by its lineage. Reverts and moves change its UUID, and a later disk can have
+its device number. Only a VM that was itself restored falls back to the number and the name. A disk
+that was attached again is recognized by its number and the original's UUID in its `other_config`.
+The original may still exist, and a restored pool would confuse equal lineages.
+
 See docs/design/backups.md#restore-in-place.
 """
 
