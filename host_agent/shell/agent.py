@@ -348,7 +348,8 @@ class Agent:
             return []
         incoming = partial(self._incoming_disks.run, self._storage, report)
         mtus = partial(watch_mtus, self.request_inventory)
-        return [partial(watch_usage, files.images, report), incoming, mtus]
+        usage = partial(watch_usage, files.images, report, srs=self.conditions.plugged_srs)
+        return [usage, incoming, mtus]
 
     async def _prepare_to_exit(self) -> None:
         """Request an evacuation if the machine is stopping, or else a restart grace period.

@@ -1,5 +1,7 @@
 """The progress, cancellation and space claim of a long operation on disk images."""
 
+import errno
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol
@@ -9,6 +11,8 @@ from shared.xenapi.errors import SrFull, TaskCancelled
 Progress = Callable[[float], None]
 # How soon a bulk write notices its cancellation. Fast storage writes 50 MiB in this time.
 CANCEL_POLL_INTERVAL_S: Final = 0.02
+# A ZFS dataset or an NFS share that has reached its quota is full too.
+NO_SPACE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class Cancelled(TaskCancelled):
@@ -64,6 +68,11 @@ class CommandControl:
             await asyncio.sleep(CANCEL_POLL_INTERVAL_S)
             if self.is_cancelled():
                 return
+
+
+def mentions_no_space(text: str) -> bool:
+    """Return whether the error message of a program says that its storage is full."""
+    return any(os.strerror(number) in text for number in NO_SPACE_ERRORS)
 
 
 def sr_full_error(needed: int, available: int) -> SrFull:

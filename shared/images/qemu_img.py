@@ -27,7 +27,12 @@ from tempfile import TemporaryFile
 from typing import Final
 from urllib.parse import parse_qsl, urlsplit
 
-from shared.images.control import CANCEL_POLL_INTERVAL_S, CommandControl, sr_full_error
+from shared.images.control import (
+    CANCEL_POLL_INTERVAL_S,
+    CommandControl,
+    mentions_no_space,
+    sr_full_error,
+)
 from shared.images.options import KEY_ID, TLS_ID, TLS_OPTION, ImageOptions
 from shared.process.background import start_process, wait_for_exit
 from shared.process.descriptors import memfd_create
@@ -38,7 +43,6 @@ from shared.storage.disk_locks import lock_error
 from shared.untrusted.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
 
-NO_SPACE: Final = "No space left on device"
 PROGRESS: Final = re.compile(rb"\(\s*(\d+\.\d+)/100%\)")
 POLL_INTERVAL_S: Final = 0.2
 # The time after which a tool gives up a request to a Ceph cluster that is unreachable or full.
@@ -212,7 +216,7 @@ async def stream_output(
         return
     if code == -signal.SIGXCPU:
         text = f"checking the image takes more than {IMAGE_CHECK_CPU_S_MAX} s of CPU time"
-    if NO_SPACE in text:
+    if mentions_no_space(text):
         raise sr_full_error(size, free.f_bavail * free.f_frsize)
     raise lock_error(text[-500:]) or SrBackendFailure(str(code), "", text[-500:])
 

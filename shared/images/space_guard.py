@@ -11,8 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from shared.images.control import Cancelled, CommandControl
-from shared.images.qemu_img import NO_SPACE
+from shared.images.control import Cancelled, CommandControl, mentions_no_space
 from shared.images.space_claims import SpaceClaim, SpaceRequest
 from shared.process.background import in_background
 from shared.process.threads import in_sr_thread
@@ -45,7 +44,7 @@ async def guard_space(
         async with watch_space(check, control) as guarded:
             yield CommandControl(guarded.on_progress, guarded.is_cancelled, space=claim)
     except SrBackendFailure as error:
-        if NO_SPACE not in str(error):
+        if not mentions_no_space(str(error)):
             raise
         raise SrFull(str(request.needed), "0") from error
     finally:

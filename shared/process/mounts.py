@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 _OWN_TABLE: Final = Path("/proc/self/mountinfo")
 # What guests can write between two measurements of free space.
-_MEASUREMENT_GAP_BYTES: Final = 128 << 20
+MEASUREMENT_GAP_BYTES: Final = 128 << 20
 _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
@@ -52,7 +52,7 @@ def share_space(first: str, second: str, mounts: Mapping[str, Mount]) -> bool:
     if {one.type, other.type} != {"zfs"} or len(pools) > 1:
         return False
     free, other_free = (shutil.disk_usage(x.mount_point).free for x in (one, other))
-    return abs(free - other_free) <= _MEASUREMENT_GAP_BYTES
+    return abs(free - other_free) <= MEASUREMENT_GAP_BYTES
 
 
 def mount_of(file: str, mounts: Collection[str]) -> str:

@@ -1,8 +1,8 @@
 """Storage commands and reports. The conventions of messages.py apply."""
 
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
 from shared.protocol.action import Action
 from shared.protocol.address_policy import AddressPolicy
@@ -181,6 +181,17 @@ class DiskObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
 SKIPPED_MAX: Final = 100
 
 
+class SharedSpace(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The free bytes of the file system or ZFS pool that holds a local SR.
+
+    The SRs of a host whose space has the same `name` compete for `free`. A quota can leave an SR
+    less than that. An empty name means that the SR has its free space to itself.
+    """
+
+    name: Annotated[str, Meta(max_length=255)] = ""
+    free: int = 0
+
+
 class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The observed properties of an SR.
 
@@ -191,6 +202,7 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         generation: The stamp that InspectStorage has found, or "". An older agent leaves it None.
         marks: The marks that ScanStorage has found (sr_marks.py).
         drafts: Up to SKIPPED_MAX incomplete or deleted images that a scan could not remove yet.
+        shared_space: None unless the SR is a local directory.
     """
 
     physical_size: int
@@ -201,6 +213,7 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     generation: str | None = None
     marks: tuple[str, ...] = ()
     drafts: tuple[str, ...] = ()
+    shared_space: SharedSpace | None = None
 
 
 class ConfiguredStorage(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -481,13 +494,16 @@ class DirectoryUsage(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=
     """A report of the size and usage of a directory's file system, in bytes.
 
     `images` has the space that each guest image in the directory uses, by name. `is_refresh`
-    asks the leader to record small changes too.
+    asks the leader to record small changes too. A report about a local SR, which need not have a
+    guest, has `sr_uuid` and `shared_space` instead of `images`.
     """
 
     size: int
     used: int
     images: dict[str, int] = {}
     is_refresh: bool = False
+    sr_uuid: str = ""
+    shared_space: SharedSpace | None = None
 
 
 class SpaceExhausted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -17,6 +17,7 @@ from pool_master.core.state.storage import (
     VdiConfig,
 )
 from shared.protocol.codec import datetime_from_us
+from shared.protocol.storage import SharedSpace
 from shared.xenapi.enums import VbdMode, VbdType, VdiType
 from shared.xenapi.refs import CrashdumpRef, PbdRef, SrRef, VbdRef, VdiRef
 from tests.golden.arguments import JOB
@@ -55,7 +56,12 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     sev.SrForgotten(sr=SR),
     sev.SrOvercommitChanged(sr=SR, growth=2_199_023_255_552, is_overcommitted=True),
     sev.VdiChainMeasured(vdi=VDI, depth=20, is_deep=True),
-    sev.SrMeasured(sr=SR, physical_size=1_099_511_627_776, physical_utilisation=4_096),
+    sev.SrMeasured(
+        sr=SR,
+        physical_size=1_099_511_627_776,
+        physical_utilisation=4_096,
+        shared_space=SharedSpace(name="tank", free=1_048_576),
+    ),
     sev.PbdCreated(
         pbd=PBD,
         uuid="6a1e5f0c-0000-4000-8000-000000000003",

@@ -9,14 +9,13 @@ admitted, because the pool no longer expects it.
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Final
 
 from host_agent.core.control.outcomes import success_report
 from host_agent.shell.commands.bulk_jobs import report_memory_progress, reserve_memory_image
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, Image
-from shared.images.control import sr_full_error
+from shared.images.control import mentions_no_space, sr_full_error
 from shared.protocol.messages import (
     CommitResume,
     DiscardImage,
@@ -35,7 +34,6 @@ from shared.xenapi.errors import (
 )
 
 WriteImage = Callable[[str, int, Path], Awaitable[None]]
-NO_SPACE: Final = "No space left on device"
 
 
 @command_handler
@@ -56,7 +54,7 @@ async def _(host: Host, pending: PendingCommand, suspend: SuspendDomain) -> Resu
     except SrFull as error:
         raise SrSuspendSpaceInsufficient(sr.sr_uuid, *error.parameters) from error
     except XenApiError as error:
-        if NO_SPACE in str(error):
+        if mentions_no_space(str(error)):
             raise SrSuspendSpaceInsufficient(
                 sr.sr_uuid, str(suspend.required_bytes), "0"
             ) from error
@@ -81,7 +79,7 @@ async def _(host: Host, pending: PendingCommand, dump: DumpDomain) -> Result:
         target = dump.storage, dump.image, dump.required_bytes
         dumped = await _write_image(host, pending, target, dump_once)
     except XenApiError as error:
-        if NO_SPACE in str(error):
+        if mentions_no_space(str(error)):
             raise sr_full_error(dump.required_bytes, 0) from error
         raise
     seen = await host.hypervisor.observe(pending.command.vm_uuid)

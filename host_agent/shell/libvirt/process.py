@@ -16,6 +16,7 @@ import libvirt_qemu
 
 from host_agent.core.domains.state import end_of
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
+from host_agent.shell.qemu.host_memory import shrinkable_arc
 from host_agent.shell.qemu.pid_files import embedded_root
 from shared.process.threads import PartitionedThreads
 from shared.protocol.messages import DomainChange
@@ -122,15 +123,17 @@ class DaemonCheck:
 
 
 def free_memory(connection: Any) -> int:
-    """Return the bytes of host memory that are available to guests, including the page cache.
+    """Return the bytes of host memory that are available to guests, including caches.
 
-    If the driver has no memory statistics, only the unused memory is counted.
+    The caches are the page cache and the ZFS ARC. If the driver has no memory statistics, only the
+    unused memory is counted.
     """
     try:
         stats = connection.getMemoryStats(libvirt.VIR_NODE_MEMORY_STATS_ALL_CELLS, 0)
     except libvirt.libvirtError:
         return int(connection.getFreeMemory())
-    return KIB * sum(int(stats.get(name, 0)) for name in ("free", "buffers", "cached"))
+    free_kib = sum(int(stats.get(name, 0)) for name in ("free", "buffers", "cached"))
+    return KIB * free_kib + shrinkable_arc()
 
 
 class GuestResets:

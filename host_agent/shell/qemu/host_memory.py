@@ -125,10 +125,10 @@ def read_memory(uri: str) -> MemoryReading:
 def read_available_memory() -> tuple[int, int]:
     """Return the machine's total memory, and the part that is available without swapping (bytes)."""
     sizes = _read_sizes("/proc/meminfo")
-    return sizes["MemTotal"], min(sizes["MemTotal"], sizes["MemAvailable"] + _shrinkable_arc())
+    return sizes["MemTotal"], min(sizes["MemTotal"], sizes["MemAvailable"] + shrinkable_arc())
 
 
-def _shrinkable_arc() -> int:
+def shrinkable_arc() -> int:
     """Return the bytes of ZFS's cache that it frees on demand, which MemAvailable omits."""
     try:
         sizes = dict(_ARC_FIELD.findall(ARC_STATISTICS.read_text()))

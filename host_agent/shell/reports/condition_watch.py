@@ -35,6 +35,7 @@ from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.process.event_loop import loop_time
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.messages import HostDependencies
+from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import XenApiError
 
 # Too short for the probe of an SR that was just unplugged to raise a condition.
@@ -92,6 +93,10 @@ class ConditionWatch:
             and not (x.subject and dependency is Dependency.HYPERVISOR)
             for x in self.own_conditions()
         )
+
+    def plugged_srs(self) -> tuple[StorageConfig, ...]:
+        """Return the host's SRs, as a leader has last listed them."""
+        return self._dependencies.srs
 
     def wants_dependencies(self) -> bool:
         """Return whether the next lease request should ask for the host's dependencies."""

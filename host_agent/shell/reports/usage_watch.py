@@ -1,6 +1,7 @@
-"""Reports the allocated size of running guests' images, and their file systems' usage.
+"""Reports the allocated size of running guests' images, and the usage of SRs.
 
-The values must be polled, because guests write without a command from the pool.
+The values must be polled, because guests write without a command from the pool. A local SR is
+measured even without guests, because anything else on its file system or ZFS pool takes its space.
 """
 
 import asyncio
@@ -8,6 +9,7 @@ import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -16,8 +18,10 @@ import anyio
 import anyio.to_thread
 from msgspec.structs import replace
 
+from host_agent.shell.storage.files import observe_mounted_sr
 from shared.process.threads import PartitionedThreads
-from shared.protocol.storage import DirectoryUsage
+from shared.protocol.storage import DirectoryUsage, StorageConfig
+from shared.xenapi.errors import XenApiError
 
 INITIAL_DELAY_S: Final = 60.0
 REPORT_INTERVAL_S: Final = 600.0
@@ -28,20 +32,25 @@ _BLOCK_BYTES: Final = 512
 
 
 async def watch_usage(
-    images: Callable[[], Iterable[Path]], report: Callable[[DirectoryUsage], Awaitable[object]]
+    images: Callable[[], Iterable[Path]],
+    report: Callable[[DirectoryUsage], Awaitable[object]],
+    *,
+    srs: Callable[[], Iterable[StorageConfig]],
 ) -> None:
-    """Report the usage of each directory with `images` periodically, until cancelled.
+    """Report the usage of the local `srs` and of each directory with `images`, until cancelled.
 
     The first scan runs after INITIAL_DELAY_S, and later ones every REPORT_INTERVAL_S. A directory
     whose scan exceeds SCAN_TIMEOUT_S is not reported.
     """
     threads = PartitionedThreads(1, "usage-scan")
 
-    async def scan(directory: Path, files: list[Path], *, is_refresh: bool) -> None:
+    async def scan(
+        directory: Path, measure: Callable[[], list[DirectoryUsage]], *, is_refresh: bool
+    ) -> None:
         found: list[DirectoryUsage] = []
         # storage_watch.py reports unresponsive servers.
         with anyio.move_on_after(SCAN_TIMEOUT_S):
-            found = await threads.run(directory, measure_usage, files)
+            found = await threads.run(directory, measure)
         for usage in found:
             await report(replace(usage, is_refresh=is_refresh))
 
@@ -51,8 +60,23 @@ async def watch_usage(
         for image in await anyio.to_thread.run_sync(images):
             by_directory[image.parent].append(image)
         is_refresh = number % SCANS_PER_REFRESH == 0
-        await asyncio.gather(*(scan(*each, is_refresh=is_refresh) for each in by_directory.items()))
+        local = (x for x in srs() if x.kind.has_files and not (x.shared or x.kind.has_isos))
+        scans = [(Path(x.location), partial(measure_sr, x)) for x in local]
+        scans += [(x, partial(measure_usage, files)) for x, files in by_directory.items()]
+        await asyncio.gather(*(scan(*each, is_refresh=is_refresh) for each in scans))
         await anyio.sleep(REPORT_INTERVAL_S)
+
+
+def measure_sr(sr: StorageConfig) -> list[DirectoryUsage]:
+    """Return the usage of a directory SR, or nothing if it cannot be accessed or is not mounted."""
+    try:
+        seen = observe_mounted_sr(sr)
+    except OSError, XenApiError:
+        return []
+    size, used = seen.physical_size, seen.physical_utilisation
+    return [
+        DirectoryUsage(size=size, used=used, sr_uuid=sr.sr_uuid, shared_space=seen.shared_space)
+    ]
 
 
 def measure_usage(images: Iterable[Path]) -> list[DirectoryUsage]:

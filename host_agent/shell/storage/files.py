@@ -46,6 +46,7 @@ from host_agent.shell.storage import label_files
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.heartbeat_location import HEARTBEAT_SUBDIRECTORY
 from host_agent.shell.storage.isos import observe_directory
+from host_agent.shell.storage.space_accounting import read_shared_space, update_allocation
 from shared.images.chains import (
     SR_MARKER,
     open_image,
@@ -54,7 +55,7 @@ from shared.images.chains import (
     safe_backing_name,
     validate_image_name,
 )
-from shared.images.control import CommandControl, sr_full_error
+from shared.images.control import NO_SPACE_ERRORS, CommandControl, sr_full_error
 from shared.images.formats.qcow2_overlay import OVERLAY_BYTES_MAX, empty_overlay
 from shared.images.image_map import discard_content
 from shared.images.options import ImageOptions
@@ -279,6 +280,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
             "--image-opts",
         )
         await _write_image(path, spec, control, *options, source, "{}", key=source.key)
+        await in_sr_thread(path.parent, update_allocation, path.parent)
 
     async def image_options(
         self,
@@ -451,6 +453,8 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
 
     async def observe_disks(self, specs: tuple[DiskSpec, ...]) -> StorageObservation:
         """Return the state of the specified images, with the sizes of the first disk's SR."""
+        directory = _sr_directory(specs[0].storage)
+        await in_sr_thread(directory, update_allocation, directory)
         disks = [await _observe_in_thread(_image_path(spec.storage, spec.name)) for spec in specs]
         return await _observe_sr(specs[0].storage, *disks)
 
@@ -565,7 +569,22 @@ async def _observe_merge_result(storage: StorageConfig, merge: MergeImages) -> S
 
 
 async def _observe_sr(storage: StorageConfig, *disks: DiskObservation) -> StorageObservation:
-    return await in_sr_thread(storage.location, observe_directory, _sr_directory(storage), *disks)
+    return await in_sr_thread(storage.location, _observe_space, storage, *disks)
+
+
+def _observe_space(storage: StorageConfig, *disks: DiskObservation) -> StorageObservation:
+    directory = _sr_directory(storage)
+    space = None if storage.shared else read_shared_space(directory)
+    return structs.replace(observe_directory(directory, *disks), shared_space=space)
+
+
+def observe_mounted_sr(storage: StorageConfig) -> StorageObservation:
+    """Return the sizes of a directory SR, and never those of an empty mount point. The call blocks.
+
+    Raises:
+        SrBackendFailure: The SR's marker is missing, or belongs to another SR.
+    """
+    return _while_verified(storage, lambda _: _observe_space(storage))
 
 
 def _sr_directory(storage: StorageConfig) -> Path:
@@ -620,7 +639,7 @@ def _check_directory(storage: StorageConfig) -> None:
         os.utime(directory)
     except OSError as error:
         # Guests can still use their disks after these errors.
-        if error.errno not in {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM}:
+        if error.errno not in {*NO_SPACE_ERRORS, errno.EACCES, errno.EPERM}:
             raise OSError(error.errno, error.strerror, str(directory)) from None
 
 
@@ -722,7 +741,7 @@ def _write_overlay(path: Path, image: bytes) -> None:
             file.write(image)
         rename_durably(draft, path)
     except OSError as error:
-        if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        if error.errno in NO_SPACE_ERRORS:
             raise sr_full_error(len(image), free) from error
         raise SrBackendFailure("", "", f"{path} cannot be written: {error.strerror}") from error
 

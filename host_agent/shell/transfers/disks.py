@@ -13,7 +13,6 @@ See docs/design/storage.md#transfers.
 """
 
 import asyncio
-import errno
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
@@ -52,7 +51,7 @@ from host_agent.shell.transfers.staging_files import StagingFiles
 from host_agent.shell.transfers.streamed_deltas import StreamedDelta
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
-from shared.images.control import Cancelled, CommandControl, sr_full_error
+from shared.images.control import NO_SPACE_ERRORS, Cancelled, CommandControl, sr_full_error
 from shared.images.formats.stored import StoredData
 from shared.images.image_map import QEMU_IMAGES, top_files
 from shared.images.nbd import retry_during_merges
@@ -241,7 +240,7 @@ class DiskTransfers:
             if (
                 observation is not None
                 and isinstance(error, OSError)
-                and error.errno == errno.ENOSPC
+                and error.errno in NO_SPACE_ERRORS
             ):
                 raise sr_full_error(
                     disk.size, observation.physical_size - observation.physical_utilisation

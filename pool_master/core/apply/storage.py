@@ -30,6 +30,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vm,
 )
 from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
+from pool_master.core.rules.storage.space import srs_sharing_space
 from pool_master.core.rules.storage.sr_access import lacks_reservations
 from pool_master.core.rules.storage.unknown_disks import mark_changed_during_scan
 from pool_master.core.state.pool import Pool, Touched
@@ -62,7 +63,12 @@ def _(pool: Pool, event: ev.SrCreated, _recorded: RecordedEvent) -> Touched:
 @applies
 def _(pool: Pool, event: ev.SrMeasured, _recorded: RecordedEvent, sr: Sr) -> Touched:
     size, used = event.physical_size, event.physical_utilisation
-    return pool.put(with_changes(sr, physical_size=size, physical_utilisation=used))
+    space = event.shared_space or sr.shared_space
+    sr = with_changes(sr, physical_size=size, physical_utilisation=used, shared_space=space)
+    touched = pool.put(sr)
+    for other in srs_sharing_space(pool, sr) if event.shared_space else ():
+        touched += pool.put(with_changes(other, shared_space=space))
+    return touched
 
 
 @applies

@@ -7,6 +7,7 @@ from pool_master.core.schema.event import Event
 from pool_master.core.state.arguments import StorageArguments
 from pool_master.core.state.storage import NewDisk, RestoreResult, StorageTask, VbdConfig, VdiConfig
 from shared.backup.managed_state import OwningJob
+from shared.protocol.storage import SharedSpace
 from shared.xenapi.refs import (
     NULL_HOST,
     NULL_TASK,
@@ -43,11 +44,15 @@ class SrForgotten(Event, frozen=True, kw_only=True):
 
 
 class SrMeasured(Event, frozen=True, kw_only=True):
-    """A host reported a change in the SR's size or usage (bytes)."""
+    """A host reported a change in the SR's size or usage (bytes).
+
+    `shared_space` is None if it was not measured. It also applies to the SRs that share it.
+    """
 
     sr: SrRef
     physical_size: int
     physical_utilisation: int
+    shared_space: SharedSpace | None = None
 
 
 class SrOvercommitChanged(Event, frozen=True, kw_only=True):

@@ -162,7 +162,8 @@ class CopyPlanner:
             for copy in self._copies_of(pool.vms[VmRef(ref)], host):
                 sizes[copy.sr] += _size_of_copy(pool, copy.vdi, copy.sr, copy.size_bytes)
         for sr, size in ((pool.srs[sr], size) for sr, size in sizes.items()):
-            if sr.physical_size and size > (free := self._free_bytes(sr)):
+            others = Counter({ref: x for ref, x in sizes.items() if ref != sr.ref})
+            if sr.physical_size and size > (free := self._free_bytes(sr, others)):
                 raise SrFull(str(size), str(free))
         self._planned.update(sizes)
         return DiskCopy(ref, host, sizes)
@@ -183,8 +184,9 @@ class CopyPlanner:
                 raise
         return copies
 
-    def _free_bytes(self, sr: Sr) -> int:
-        return max(0, free_bytes(sr) - self._planned[sr.ref])
+    def _free_bytes(self, sr: Sr, also_planned: Counter[SrRef] | None = None) -> int:
+        planned = self._planned + also_planned if also_planned else self._planned
+        return max(0, free_bytes(self._pool, sr, planned))
 
     def hosts_with_space(self, ref: str, hosts: Iterable[HostRef]) -> list[HostRef]:
         """Return the hosts whose SRs together may have space for a VM's local disks, or for a VDI.

@@ -24,6 +24,7 @@ from shared.backup.managed_state import OwningJob
 from shared.hardware.key_rules import VBD_QOS_PARAMETERS
 from shared.limits.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.protocol.codec import EPOCH
+from shared.protocol.storage import SharedSpace
 from shared.xenapi.enums import (
     OnBoot,
     Role,
@@ -74,10 +75,12 @@ class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
     `is_overcommitted` means that its disks can grow beyond its physical size. `comparison` is set
     while the records of its disks may differ from the storage. `rollback` is set while the SR is an
-    older copy of itself, which no user has accepted (I62).
+    older copy of itself, which no user has accepted (I62). `shared_space` is the latest
+    measurement of the space that a local SR may share with others.
     """
 
     ref: SrRef
+    shared_space: SharedSpace | None = None
     comparison: PendingComparison | None = None
     rollback: SrRollback | None = None
     is_overcommitted: bool = False

@@ -30,7 +30,7 @@ from pool_master.core.rules.storage.disks import (
 )
 from pool_master.core.rules.storage.lineage import as_successor
 from pool_master.core.rules.storage.own_disks import has_own_disk
-from pool_master.core.rules.storage.space import allocated_bytes
+from pool_master.core.rules.storage.space import allocated_bytes, unplanned_bytes
 from pool_master.core.rules.storage.sr_types import (
     can_store_memory_images,
     new_disk_format,
@@ -302,7 +302,7 @@ class MovePlan:
                 migration_route(self._pool, sources[0], host, network)
         for ref, needed in self._needed_bytes.items():
             sr = self._pool.srs[ref]
-            free = max(0, sr.physical_size - sr.physical_utilisation)
+            free = max(0, needed + unplanned_bytes(self._pool, sr, self._needed_bytes))
             if sr.physical_size and needed > free:
                 raise SrFull(str(needed), str(free))
         return ev.MoveAccepted(

@@ -18,6 +18,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from shared.backup.managed_state import OwningJob
+from shared.protocol.fields import struct_from
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import StorageObservation
 from shared.xenapi.errors import HostOffline
@@ -137,9 +138,12 @@ def record_sr_size(
     """
     sr = pool.srs.get(operation.sr)
     sizes = (observed.physical_size, observed.physical_utilisation)
-    if sr is None or sizes in {(0, 0), (sr.physical_size, sr.physical_utilisation)}:
+    if sr is None or sizes == (0, 0):
         return []
-    return [sev.SrMeasured(sr=sr.ref, physical_size=sizes[0], physical_utilisation=sizes[1])]
+    is_same = sizes == (sr.physical_size, sr.physical_utilisation)
+    if is_same and observed.shared_space in {None, sr.shared_space}:
+        return []
+    return [struct_from(sev.SrMeasured, observed, sr=sr.ref)]
 
 
 def _no_events(*_: object) -> list[ev.Event]:

@@ -286,11 +286,10 @@ def record_attachment(
     created = struct_from(
         sev.SrCreated, arguments, sr=operation.sr, uuid=derive(operation.identity, "SR")
     )
-    size, used = observed.physical_size, observed.physical_utilisation
     pbd = _pbd_creation(operation, operation.host, arguments)
     return [
         created,
-        sev.SrMeasured(sr=operation.sr, physical_size=size, physical_utilisation=used),
+        struct_from(sev.SrMeasured, observed, sr=operation.sr),
         pbd,
         sev.PbdAttached(pbd=pbd.pbd),
         *set_default_sr(pool, operation.sr, arguments),

@@ -1,7 +1,7 @@
 """Updates the space usage of disks and SRs from the periodic reports of hosts.
 
 Guests write to their disks between storage operations. A host is trusted only about the images of
-its own guests and their SR.
+its own guests, their SR, and its local SRs.
 
 Decisions compare sizes with free space, so a change is recorded immediately only if it is large, or
 if the SR has little free space. Smaller changes wait for a report with `is_refresh`, and the
@@ -21,9 +21,10 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.rules.sr_contents import local_srs_of
 from pool_master.core.rules.storage.disks import disks_of, layers_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import Vdi
+from pool_master.core.state.storage import Sr, Vdi
 from shared.protocol.storage import DirectoryUsage
 from shared.xenapi.refs import HostRef
 
@@ -41,7 +42,7 @@ def decide_usage(pool: Pool, host: HostRef, usage: DirectoryUsage) -> list[ev.Ev
     """Return the events for the images, and their SR, whose usage has changed significantly.
 
     Only the idle disks of the host's own guests and their backing images count. The SR is updated
-    only if these images are all in one SR.
+    only if these images are all in one SR. A local SR has reports of its own.
     """
     vdis = {x.ref: x for x in _images_on(pool, host) if x.location in usage.images}.values()
     step = 0 if usage.is_refresh else FREE_SPACE_SHARE * (usage.size - usage.used)
@@ -53,11 +54,34 @@ def decide_usage(pool: Pool, host: HostRef, usage: DirectoryUsage) -> list[ev.Ev
         )
     ]
     srs = [*dict.fromkeys(vdi.config.SR for vdi in vdis)]
-    if len(srs) == 1 and _differs(pool.srs[srs[0]].physical_utilisation, usage.used, step):
+    if usage.sr_uuid:
+        srs = [x for x in local_srs_of(pool, host) if pool.srs[x].uuid == usage.sr_uuid]
+    elif any(pool.srs[x].shared_space for x in srs):
+        return events
+    if len(srs) == 1 and _has_changed(pool.srs[srs[0]], usage, step):
         events.append(
-            sev.SrMeasured(sr=srs[0], physical_size=usage.size, physical_utilisation=usage.used)
+            sev.SrMeasured(
+                sr=srs[0],
+                physical_size=usage.size,
+                physical_utilisation=usage.used,
+                shared_space=usage.shared_space if usage.sr_uuid else None,
+            )
         )
     return events
+
+
+def _has_changed(sr: Sr, usage: DirectoryUsage, step: float) -> bool:
+    """Return whether the SR's usage, size or shared space has changed significantly.
+
+    The size of a ZFS dataset shrinks, and its usage stays the same, while other datasets grow.
+    """
+    changes = [usage.used - sr.physical_utilisation, usage.size - sr.physical_size]
+    if usage.sr_uuid and (space := usage.shared_space):
+        if sr.shared_space is None or sr.shared_space.name != space.name:
+            return usage.used >= 0
+        changes.append(space.free - sr.shared_space.free)
+    used = sr.physical_utilisation
+    return usage.used >= 0 and _differs(used, used + max(map(abs, changes)), step)
 
 
 def _images_on(pool: Pool, host: HostRef) -> Iterator[Vdi]:

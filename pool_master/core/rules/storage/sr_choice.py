@@ -4,9 +4,9 @@ See docs/design/migration.md#mirrored-disks.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from pool_master.core.rules.storage.space import allocated_bytes
+from pool_master.core.rules.storage.space import allocated_bytes, unplanned_bytes
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vdi
@@ -35,7 +35,7 @@ def choose_srs(
         )
     chosen, planned = dict[VdiRef, SrRef](), Counter[SrRef]()
     for vdi in sorted(disks, key=lambda x: allocated_bytes(pool, x), reverse=True):
-        free = {sr.ref: free_bytes(sr) - planned[sr.ref] for sr in candidates}
+        free = {sr.ref: free_bytes(pool, sr, planned) for sr in candidates}
         needed = {sr.ref: _needed_bytes(pool, vdi, sr) for sr in candidates}
         fitting = [x for x in candidates if not x.physical_size or needed[x.ref] <= free[x.ref]]
         if not fitting:
@@ -58,10 +58,12 @@ def srs_for_disks(pool: Pool, host: HostRef) -> list[Sr]:
     return [sr for sr in srs if not (type_of(sr).has_isos or sr.content_type == "iso")]
 
 
-def free_bytes(sr: Sr) -> int:
-    """Return the space that copies may use in the SR. It is negative within the SR's reserve."""
-    reserve = reserve_bytes(sr.physical_size, sr.space_reserve)
-    return sr.physical_size - sr.physical_utilisation - reserve
+def free_bytes(pool: Pool, sr: Sr, planned: Mapping[SrRef, int]) -> int:
+    """Return the space that copies may use in the SR, besides the bytes that are `planned`.
+
+    The result is negative within the SR's reserve.
+    """
+    return unplanned_bytes(pool, sr, planned) - reserve_bytes(sr.physical_size, sr.space_reserve)
 
 
 def _needed_bytes(pool: Pool, vdi: Vdi, sr: Sr) -> int:

@@ -3,6 +3,7 @@
 import json
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -186,3 +187,12 @@ def test_the_arc_above_its_minimum_counts_as_available_memory(
     assert host_memory.read_available_memory() == (900, 50)
     file.write_text("name  type data\nc_min    4    100\nsize     4    700\nhdr_size  4    9\n")
     assert host_memory.read_available_memory() == (900, 650)
+
+
+def test_the_free_memory_that_clients_see_includes_the_arc(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_memory, "ARC_STATISTICS", file := tmp_path / "arcstats")
+    file.write_text("c_min    4    100\nsize     4    700\n")
+    process = pytest.importorskip("host_agent.shell.libvirt.process")
+    assert process.free_memory(SimpleNamespace(getMemoryStats=lambda *_: {"free": 1})) == 1_624
