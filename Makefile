@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run quick test test-system test-servers check bench faults mutants release-check seeds ageing audit lab-up lab-down docs docs-site page package install release release-site check-tag lock pin-python pin-nats-server clean setup
+.PHONY: run quick test test-system test-servers check bench faults mutants test-slow release-check seeds ageing audit lab-up lab-down docs docs-site page package install release release-site check-tag lock pin-python pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -50,8 +50,13 @@ mutants:
 	@deploy/setup.sh --for-tests
 	@$(PYTHON) -m tests.mutants --sample=$(SAMPLE) --seed=$(SAMPLE_SEED)
 
-# Runs every test that CI does not. Requires root, and takes hours. An interrupted run resumes at the
-# test file where it stopped. CHECK has steps and options, as in CHECK="servers --minutes 120".
+# Together, these two run every test that CI does not. Both require root, and resume at the test file
+# where they stopped. CHECK has areas and options, as in CHECK="servers --minutes 120".
+test-slow:
+	@deploy/setup.sh --for-release-check
+	@$(PYTHON) -m deploy.release_check --slow $(CHECK)
+
+# The gate of a release: four hours, on one clean commit.
 release-check:
 	@deploy/setup.sh --for-release-check
 	@$(PYTHON) -m deploy.release_check $(CHECK)
@@ -65,7 +70,7 @@ seeds: setup
 		nice .venv/bin/vmpool sim --seed $(FIRST_SEED) --seeds $(SEEDS) --faults "$$faults" --resume .vmpool/seeds.jsonl || failed=1; \
 	done; exit $$failed
 
-# Runs the ageing tests for all their simulated days. The release check runs a quarter of them.
+# Runs the ageing tests for all their simulated days. `make test-slow` runs a part of them.
 ageing:
 	@deploy/setup.sh --for-release-check
 	@$(PYTHON) -m pytest -m nightly tests/e2e/test_ageing.py

@@ -7,7 +7,7 @@
 #
 # CI runs `test` and `system`. Linters, type checks, import rules and spelling are ordinary tests.
 # The output ends with the slowest tests and pytest's summary line. Inherently slow tests are left
-# to `make release-check`.
+# to `make test-slow` and `make release-check`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 shopt -s nullglob extglob

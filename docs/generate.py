@@ -21,9 +21,9 @@ from prometheus_client import CollectorRegistry
 
 import host_agent.config
 import pool_master.config
-from deploy.release_check.page import render
-from deploy.release_check.record import PAGE, Record
-from deploy.release_check.steps import STEPS
+from deploy.release_check.page import PAGE, render
+from deploy.release_check.record import Record
+from deploy.release_check.suites import GATE
 from docs.docstrings import LIST_MARKER, markdown_blocks, method_blocks
 from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
 from docs.event_schemas import Schema, describe_type, event_schema
@@ -132,7 +132,7 @@ def pages() -> dict[Path, str]:
     files[Path("ui/src/pool/declared.json")] = _declared_settings()
     files[Path("docs/reference/metrics.md")] = _metrics_page()
     files[Path("docs/reference/operations.md")] = _page("Supported operations", *operation_parts())
-    files[PAGE] = render(Record.read(ROOT), STEPS)
+    files[PAGE] = render(Record.read(ROOT / GATE.record), GATE)
     schema = event_schema()
     files[Path("docs/reference/event.schema.json")] = f"{json.dumps(schema, indent=1)}\n"
     files[Path("docs/reference/event-types.md")] = _event_types_page(schema["$defs"])

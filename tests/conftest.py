@@ -144,7 +144,7 @@ def precompile_worker_share(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Run the tests with a real Ceph only in the release check, even if the machine has Ceph."""
+    """Run the tests with a real Ceph only among the slow tests, even if the machine has Ceph."""
     if item.get_closest_marker("ceph"):
         item.add_marker(pytest.mark.nightly)
 

@@ -1,9 +1,9 @@
-"""A house rule: every test belongs to CI or to a step of the release check.
+"""A house rule: every test belongs to CI, to the release check or to the slow tests.
 
 The rule collects no tests. CI and the steps select by path and marker, so it checks each test file
 with every combination of the markers that they use.
 
-See docs/design/testing.md#the-release-check.
+See docs/development/tests.md#the-release-check.
 """
 
 import itertools
@@ -18,9 +18,11 @@ from typing import Final
 
 import pytest
 
-from deploy.release_check.steps import STEPS, TEST_FILES, Step, is_below
+from deploy.release_check.steps import TEST_FILES, Step, is_below
+from deploy.release_check.suites import GATE, GATE_MINUTES_MAX, SLOW
 from tests.source_files import ROOT, name_of, python_files
 
+STEPS: Final = (*GATE.steps, *SLOW.steps)
 # The patterns of the files that pytest collects.
 FILES: Final = [
     name_of(x) for x in python_files("tests") if x.match(TEST_FILES) or x.match("*_test.py")
@@ -108,6 +110,27 @@ def test_a_test_that_belongs_to_nothing_is_found(files_of_ci: set[str]) -> None:
 
 
 def test_the_steps_have_distinct_names_and_existing_paths() -> None:
-    assert len({step.name for step in STEPS}) == len(STEPS)
+    assert all(len({step.name for step in x.steps}) == len(x.steps) for x in (GATE, SLOW))
     paths = {path for step in STEPS for path in (*step.paths, *step.ignored)}
     assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
+
+
+def test_the_release_check_fits_its_time_and_shares_no_file_with_the_slow_tests() -> None:
+    assert sum(step.estimate_s for step in GATE.steps) <= 60 * GATE_MINUTES_MAX
+    for gate, slow in itertools.product(GATE.steps, SLOW.steps):
+        if gate.name == slow.name:
+            assert all(gate.has_file(x) and not slow.has_file(x) for x in gate.paths), gate.name
+
+
+def test_ci_or_the_release_check_has_a_check_of_each_invariant() -> None:
+    def is_only_slow(name: str) -> bool:
+        text = (ROOT / name).read_text() if name in FILES else ""
+        is_slow = re.search(r"^pytestmark\b(.*\n)(.+\n)*", text, re.MULTILINE)
+        is_slow = is_slow and re.search(r"mark\.(nightly|ceph)", is_slow[0])
+        return bool(is_slow) and not any(step.has_file(name) for step in GATE.steps)
+
+    text = (ROOT / "docs/ARCHITECTURE.md").read_text()
+    lists = re.findall(r"^- Checked by:(.*\n(?:  .+\n)*)", text, re.MULTILINE)
+    checks = [re.findall(r"\]\(\.\./([\w./-]+)\)", each) for each in lists]
+    assert checks
+    assert [names for names in checks if all(map(is_only_slow, names))] == []

@@ -1,4 +1,4 @@
-"""The steps, the runner and the committed results of the release check.
+"""The steps and the runner of the release check and the slow tests, and the check's results.
 
 See docs/development/releases.md#run-the-release-check.
 """

@@ -1,4 +1,4 @@
-"""Runs every test that CI does not, and resumes at the test file where the last run stopped.
+"""Runs the release check or the slow tests, and resumes at the file where the last run stopped.
 
 Exit codes: 0 if all selected steps have passed, 1 if one has failed, and otherwise 3.
 See docs/development/releases.md#run-the-release-check.
@@ -17,34 +17,37 @@ from typing import Final
 from deploy.release_check.processes import PROJECT, machine_lock, remove_leftovers
 from deploy.release_check.record import Entry, status_of
 from deploy.release_check.runner import Runner
-from deploy.release_check.steps import STEPS, Step, is_below
+from deploy.release_check.steps import Step, is_below
+from deploy.release_check.suites import GATE, SLOW, Suite
 
 EXIT_FAILED: Final = 1
 EXIT_UNFINISHED: Final = 3
 EXIT_INTERRUPTED: Final = 130
 
 
-def main(argv: Sequence[str], root: Path = PROJECT, steps: Sequence[Step] = STEPS) -> int:
+def main(argv: Sequence[str], root: Path = PROJECT, gate: Suite = GATE, slow: Suite = SLOW) -> int:
     """Run the command line `argv` for the project in `root`, and return the exit code."""
     arguments = _parser().parse_args(argv)
+    suite = slow if arguments.slow else gate
     names = [name.rstrip("/") for name in arguments.names]
     paths = [name for name in names if "/" in name]
-    chosen = _choose_steps(steps, [name for name in names if name not in paths])
+    chosen = _choose_steps(suite.steps, [name for name in names if name not in paths])
     if arguments.list:
-        runner = Runner(root, steps)
+        (runner := Runner(root, suite)).discard_outdated()
         return _summarize(runner, _select(runner, chosen, paths))
     with machine_lock():
-        remove_leftovers([step.stop_command for step in steps if step.stop_command])
-        runner = Runner(root, steps, deadline=time.time() + 60 * arguments.minutes)
+        remove_leftovers([step.stop_command for step in suite.steps if step.stop_command])
+        runner = Runner(root, suite, deadline=time.time() + 60 * arguments.minutes)
         if arguments.discard:
             for entry in itertools.chain(*_select(runner, chosen, paths).values()):
                 runner.record.discard(entry)
-            runner.record.seed = runner.record.seed if names else 0
+            if not names:
+                runner.record.discard_all()
             runner.save()
             return 0
-        runner.adopt_candidate(arguments.after_fix)
+        runner.discard_outdated()
+        runner.begin()
         runner.find_files(chosen)
-        runner.record.seed = runner.record.seed or int(time.time())
         runner.save()
         for step, entries in _select(runner, chosen, paths).items():
             wanted = [x for x in entries if (x.failed if arguments.failed else x.is_pending)]
@@ -76,7 +79,7 @@ def _summarize(runner: Runner, selection: dict[Step, list[Entry]]) -> int:
     total_s = 0.0
     for step, entries in selection.items():
         pending = [entry for entry in entries if entry.is_pending]
-        left_s = runner.plan(step, pending)[1] if entries else 60 * step.minutes
+        left_s = runner.plan(step, pending)[1] if entries else step.estimate_s
         total_s += left_s
         left = f"about {left_s / 60:3.0f} min remain" if left_s else ""
         print(f"{step.name:18} {status_of(entries):28} {left}".rstrip())
@@ -101,12 +104,7 @@ def _parser() -> argparse.ArgumentParser:
         default=math.inf,
         help="start no file that is expected to end later than this many minutes from now",
     )
-    parser.add_argument(
-        "--after-fix",
-        default="",
-        metavar="TEXT",
-        help="keep the results although the product has changed; the page shows this text",
-    )
+    parser.add_argument("--slow", action="store_true", help="run the slow tests instead")
     action = parser.add_mutually_exclusive_group()
     action.add_argument("--list", action="store_true", help="only show the steps and their times")
     action.add_argument("--failed", action="store_true", help="run only the failed files again")

@@ -2,13 +2,29 @@
 
 import hashlib
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 # Git's patterns for the files that do not affect the behavior of an installed pool.
 NOT_PRODUCT: Final = ("tests", "docs", "bench", "*.md", "deploy/release_check")
 DIGEST_LENGTH: Final = 12
+
+
+def clean_commit(root: Path, results: Sequence[Path]) -> str:
+    """Return the last commit that changed more than the files in `results`.
+
+    Raises:
+        SystemExit: another file has uncommitted changes.
+    """
+
+    def git(*words: str) -> str:
+        argv = ["git", *words, "--", ".", *(f":!{file}" for file in results)]
+        return subprocess.check_output(argv, cwd=root, text=True, timeout=60).rstrip()
+
+    if changes := git("--no-optional-locks", "status", "--porcelain", "--untracked-files=normal"):
+        raise SystemExit(f"The release check tests only commits. Commit or remove:\n{changes}")
+    return git("log", "-1", "--format=%h", "--abbrev=9")
 
 
 def product_tree(root: Path) -> str:

@@ -3,32 +3,38 @@
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
-from deploy.release_check.record import RECORD, Entry, Record, status_of
+from deploy.release_check.record import Entry, Record, status_of
 from deploy.release_check.steps import Step
+from deploy.release_check.suites import Suite
 
+PAGE: Final = Path("docs/reference/release-check.md")
 LINES_MAX: Final = 100
 FAILURES_MAX: Final = 10
 TEXT_LENGTH_MAX: Final = 160
-INTRODUCTION: Final = f"""\
-<!-- Written by `poe docs` and by `make release-check`, from {RECORD}. -->
+INTRODUCTION: Final = """\
+<!-- Written by `poe docs` and by `make release-check`, from {record}. -->
 
 # Release check results
 
-The [release check](../development/releases.md#run-the-release-check) runs every test that CI does not.
-[Its record](../../{RECORD}) has the result of each test file.
+[The record](../../{record}) of the last
+[release check](../development/releases.md#run-the-release-check) has the result of each test file.
 Minutes are the sum over a step's files, some of which run concurrently.
-Tests that repeat many rounds are [shortened](../development/releases.md#longer-campaigns).
 """
 
 
-def render(record: Record, steps: Sequence[Step]) -> str:
+def render(record: Record, suite: Suite) -> str:
     """Return the page in Markdown."""
+    steps = suite.steps
     entries = [entry for step in steps for entry in record.of_step(step.name)]
-    lines = [*INTRODUCTION.splitlines(), "", *_summary(record, steps), ""]
-    lines += ["| Step | Result | Commit | Date | Minutes | Passed | Failed | Skipped |"]
-    lines += ["|---|---|---|---|--:|--:|--:|--:|"]
+    lines = [*INTRODUCTION.format(record=suite.record).splitlines(), ""]
+    lines += [_summary(record, steps), ""]
+    lines += [
+        "| Step | Result | Minutes | Passed | Failed | Skipped |",
+        "|---|---|--:|--:|--:|--:|",
+    ]
     lines += [_step_row(step, record.of_step(step.name)) for step in steps]
     failures = [
         f"| {entry.step} | {_plain(entry.file)} | {_plain(failure.rpartition('.py::')[2])} |"
@@ -41,46 +47,26 @@ def render(record: Record, steps: Sequence[Step]) -> str:
     return "\n".join([*lines, ""])
 
 
-def _summary(record: Record, steps: Sequence[Step]) -> list[str]:
-    entries = [record.of_step(step.name) for step in steps]
-    commits = {entry.commit for each in entries for entry in each if not entry.is_pending}
-    passed = sum(status_of(each) == "passed" for each in entries)
-    lines = [f"**{passed} of {len(steps)} steps have passed.**"]
-    if commits and record.fixes:
-        fixes = "; ".join(map(_plain, record.fixes))
-        lines.append(
-            f"The seed is {record.seed}. Some results predate these product fixes: {fixes}."
-        )
-    elif len(commits) == 1:
-        lines.append(f"All results are from commit {min(commits)}, with the seed {record.seed}.")
-    elif commits and record.product:
-        lines.append(
-            f"All results are for the product tree {record.product}, with the seed {record.seed}. "
-            "Their commits differ only in tests, benchmarks and documentation."
-        )
-    elif commits:
-        lines.append(
-            f"The results are from {len(commits)} different commits, so no single commit has run "
-            f"all these tests. The seed is {record.seed}."
-        )
-    if any(commit.endswith("-dirty") for commit in commits):
-        lines.append("A commit that ends in `-dirty` had uncommitted changes.")
-    return lines
+def _summary(record: Record, steps: Sequence[Step]) -> str:
+    if not (dates := [x.date for x in record.entries.values() if not x.is_pending]):
+        return "**The check has not run for this version.**"
+    passed = sum(status_of(record.of_step(step.name)) == "passed" for step in steps)
+    return (
+        f"**{passed} of {len(steps)} steps have passed** for commit {record.commit}, with the seed "
+        f"{record.seed}, on {max(dates).partition('T')[0]}."
+    )
 
 
 def _step_row(step: Step, entries: list[Entry]) -> str:
-    done = sorted((x for x in entries if not x.is_pending), key=lambda entry: entry.date)
     cells: list[object] = [f"{step.name}: {step.subject}", status_of(entries)]
-    if done:
+    if done := [x for x in entries if not x.is_pending]:
         cells += [
-            ", ".join(dict.fromkeys(entry.commit for entry in done)),
-            done[-1].date.partition("T")[0],
             round(sum(entry.seconds for entry in done) / 60),
             sum(entry.passed for entry in done),
             sum(len(entry.failed) for entry in done),
             sum(sum(entry.skipped.values()) for entry in done),
         ]
-    return f"| {' | '.join(map(str, cells))} |" + " |" * (8 - len(cells))
+    return f"| {' | '.join(map(str, cells))} |" + " |" * (6 - len(cells))
 
 
 def _skip_rows(entries: list[Entry]) -> list[str]:

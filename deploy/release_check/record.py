@@ -1,6 +1,6 @@
-"""The results of the release check, in a file that is committed so that a new clone can resume.
+"""The results of a suite. Those of the release check are committed, so a new clone can resume.
 
-The file's first line has the seed and the product tree. Each further line is the entry of one test
+The file's first line has the seed and what was tested. Each further line is the entry of one test
 file in one step, or of a step that runs a command.
 """
 
@@ -12,16 +12,13 @@ from typing import Final
 
 from shared.process.files import write_atomically
 
-# Both paths are relative to the project's root.
-RECORD: Final = Path("deploy/release_check/results.jsonl")
-PAGE: Final = Path("docs/reference/release-check.md")
 # The `file` of the only entry of a step that runs a command.
 COMMAND: Final = "command"
 
 
 @dataclass(kw_only=True)
 class Entry:
-    """The result of one test file in one step. A pending entry has no commit.
+    """The result of one test file in one step. A pending entry has no date.
 
     Attributes:
         digest: identifies the test file's content during the run.
@@ -33,7 +30,6 @@ class Entry:
 
     step: str
     file: str
-    commit: str = ""
     digest: str = ""
     date: str = ""
     seconds: int = 0
@@ -44,39 +40,39 @@ class Entry:
     @property
     def is_pending(self) -> bool:
         """Whether the file has yet to run."""
-        return not self.commit
+        return not self.date
 
 
 @dataclass
 class Record:
-    """The results for one release candidate.
+    """The results of one run, which may have been resumed.
 
     Attributes:
         seed: the seed of the random steps, or 0 until a run.
         entries: all entries, by step and file.
-        product: the product tree that the results count for (candidate.py).
-        fixes: describes each change of the product after which results were kept.
+        product, commit: what the release check has tested (candidate.py).
     """
 
     seed: int = 0
     entries: dict[tuple[str, str], Entry] = field(default_factory=dict)
     product: str = ""
-    fixes: list[str] = field(default_factory=list)
+    commit: str = ""
 
     @classmethod
-    def read(cls, root: Path) -> Record:
-        """Return the record of the project in `root`, or an empty one."""
-        if not (root / RECORD).exists():
+    def read(cls, file: Path) -> Record:
+        """Return the record in a file, or an empty one if the file does not exist."""
+        if not file.exists():
             return cls()
-        header, *lines = map(json.loads, (root / RECORD).read_text(encoding="utf-8").splitlines())
+        header, *lines = map(json.loads, file.read_text(encoding="utf-8").splitlines())
         return cls(**header, entries={(x["step"], x["file"]): Entry(**x) for x in lines})
 
-    def write(self, root: Path) -> None:
+    def write(self, file: Path) -> None:
         """Replace the file atomically. Fields with their default value are omitted."""
-        lines = [{"seed": self.seed, "product": self.product, "fixes": self.fixes}]
+        lines = [{"seed": self.seed, "product": self.product, "commit": self.commit}]
         for _, entry in sorted(self.entries.items()):
             lines.append({name: value for name, value in asdict(entry).items() if value})
-        write_atomically(root / RECORD, "".join(f"{json.dumps(x)}\n" for x in lines).encode())
+        file.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(file, "".join(f"{json.dumps(x)}\n" for x in lines).encode())
 
     def of_step(self, step: str) -> list[Entry]:
         """Return the entries of a step, sorted by file."""
@@ -89,6 +85,12 @@ class Record:
     def discard(self, entry: Entry) -> None:
         """Make an entry pending again."""
         self.add(Entry(step=entry.step, file=entry.file, seconds=entry.seconds))
+
+    def discard_all(self) -> None:
+        """Make all entries pending again, so that the next run begins with a new seed."""
+        self.seed, self.product, self.commit = 0, "", ""
+        for entry in [*self.entries.values()]:
+            self.discard(entry)
 
     def set_files(self, step: str, files: Iterable[str]) -> None:
         """Add pending entries for a step's new files, and remove those of its former files."""

@@ -1,4 +1,4 @@
-"""Runs the pending test files of the release check's steps, and records each when it has ended.
+"""Runs the pending test files of a suite's steps, and records each when it has ended.
 
 The record is written after every file, so a run that is killed loses only the files in progress.
 A file that hangs, or during which pytest ends, has failed. The step then continues with its other
@@ -21,15 +21,16 @@ from typing import Any, Final
 
 from deploy.release_check import page, plugin
 from deploy.release_check.bare import EXCHANGE, local_release, on_release
-from deploy.release_check.candidate import digest_of, product_tree
+from deploy.release_check.candidate import clean_commit, digest_of, product_tree
 from deploy.release_check.processes import (
     follow_events,
     remove_leftovers,
     running,
     temporary_directory,
 )
-from deploy.release_check.record import COMMAND, PAGE, RECORD, Entry, Record
+from deploy.release_check.record import COMMAND, Entry, Record
 from deploy.release_check.steps import ENVIRONMENT, TEST_FILES, Step
+from deploy.release_check.suites import Suite
 from shared.process.files import write_atomically
 
 LOGS: Final = EXCHANGE.with_name("logs")
@@ -40,55 +41,39 @@ PYTEST: Final = ("-m", "pytest", "-p", plugin.__name__, f"--release-check={EXCHA
 DIRECTORIES: Final = re.compile(r"(?<![\w.])/(?:home|Users|work|root|tmp)/(?:[^\s/]+/)*")
 
 
-def current_commit(root: Path) -> str:
-    """Return the last commit that changed more than the results, with "-dirty" if others changed."""
-
-    def git(*words: str) -> str:
-        argv = ["git", *words, "--", ".", f":!{RECORD}", f":!{PAGE}"]
-        return subprocess.check_output(argv, cwd=root, text=True, timeout=60).strip()
-
-    is_dirty = git("--no-optional-locks", "status", "--porcelain", "--untracked-files=normal")
-    return git("log", "-1", "--format=%h", "--abbrev=9") + ("-dirty" if is_dirty else "")
-
-
 class Runner:
-    """Runs `steps` in the project `root`. No file starts that would end after the `deadline`."""
+    """Runs a suite in the project `root`. No file starts that would end after the `deadline`."""
 
-    def __init__(self, root: Path, steps: Sequence[Step], *, deadline: float = math.inf) -> None:
-        self.record = Record.read(root)
-        self._root, self._steps, self._deadline = root, steps, deadline
-        self._commit = ""
+    def __init__(self, root: Path, suite: Suite, *, deadline: float = math.inf) -> None:
+        self.record = Record.read(root / suite.record)
+        self._root, self._suite, self._deadline = root, suite, deadline
         self._digests: dict[str, str] = {}
         self._unfinished: list[str] = []
 
     def save(self) -> None:
-        """Write the record and the page."""
-        self.record.write(self._root)
-        write_atomically(self._root / PAGE, page.render(self.record, self._steps).encode())
+        """Write the record, and the page of the release check."""
+        self.record.write(self._root / self._suite.record)
+        if self._suite.is_gate:
+            write_atomically(self._root / page.PAGE, page.render(self.record, self._suite).encode())
 
-    def adopt_candidate(self, fix: str) -> None:
-        """Make the record count for the current product, and discard the results of changed tests.
-
-        Args:
-            fix: describes the change, if the results of another product tree are to be kept.
-        """
-        record, product = self.record, product_tree(self._root)
-        results = [entry for entry in record.entries.values() if not entry.is_pending]
-        if not results:
-            record.product, record.fixes = product, []
-        elif fix and product != record.product:
-            record.product, record.fixes = product, [*record.fixes, fix]
-        self._check_product()
-        for entry in results:
+    def discard_outdated(self) -> None:
+        """Discard the results of changed test files, and a gate's results for another product."""
+        record = self.record
+        if self._suite.is_gate and record.product not in {"", product_tree(self._root)}:
+            print("The product has changed, so the check starts again.", flush=True)
+            record.discard_all()
+        for entry in [x for x in record.entries.values() if not x.is_pending]:
             if entry.digest != digest_of(self._root, [entry.file]):
                 record.discard(entry)
 
-    def _check_product(self) -> None:
-        if product_tree(self._root) != self.record.product:
-            raise SystemExit(
-                "The product has changed since the check began. Start afresh with --discard. Or "
-                "discard only what the change can affect, and describe it with --after-fix."
-            )
+    def begin(self) -> None:
+        """Give the record a seed unless it has one, and the commit that a gate tests."""
+        self.record.seed = self.record.seed or int(time.time())
+        if self._suite.is_gate:
+            self.record.commit, self.record.product = self._commit(), product_tree(self._root)
+
+    def _commit(self) -> str:
+        return clean_commit(self._root, [self._suite.record, page.PAGE])
 
     def estimate_s(self, step: Step, entry: Entry) -> float:
         """Return a file's duration from the record, or else its share of the step's estimate."""
@@ -131,7 +116,6 @@ class Runner:
         self._unfinished = list(files)
         while latest_starts := self._latest_starts(step):
             print(f"{step.name}: started; see {LOGS / step.name / 'output.log'}", flush=True)
-            self._commit = current_commit(self._root)
             self._digests = {file: digest_of(self._root, [file]) for file in latest_starts}
             if step.command:
                 self._run_command(step)
@@ -229,12 +213,10 @@ class Runner:
 
     def _add(self, step: Step, file: str, **result: Any) -> None:
         """Record a result, print it, and keep the output of the file's failed tests."""
-        self._check_product()
-        commit = self._commit
-        if current_commit(self._root) != commit:  # The tests may have seen either version.
-            commit = f"{commit.removesuffix('-dirty')}-dirty"
+        if self._suite.is_gate and self._commit() != self.record.commit:
+            raise SystemExit(f"The commit has changed while {file} ran. Start the check again.")
         date = datetime.now(UTC).isoformat(timespec="minutes")
-        entry = Entry(step=step.name, file=file, commit=commit, date=date, **result)
+        entry = Entry(step=step.name, file=file, date=date, **result)
         entry.digest = self._digests[file]
         if entry.failed:  # An early failure says nothing about the duration of the next run.
             entry.seconds = max(entry.seconds, self.record.entries[step.name, file].seconds)

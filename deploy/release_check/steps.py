@@ -1,4 +1,4 @@
-"""The steps of the release check, in the order in which they run.
+"""The steps with all tests that CI does not run, in their order. suites.py divides them.
 
 A step selects its tests by directory and marker, so a new test needs no change here. A step names
 single files only for exceptions, such as a second run with other settings.
@@ -20,7 +20,7 @@ class Step:
 
     Attributes:
         subject: a few words for the page of results.
-        minutes: the estimated duration, for files that have none in the record.
+        minutes: the estimated duration without the setup, for files that have none in the record.
         setup_minutes: the time to prepare systems and packages, which each resumed run needs again.
         minutes_max: the time after which a file or the command has failed.
         paths, ignored: the directories and files that the step includes, and those it leaves out.
@@ -54,6 +54,11 @@ class Step:
         return self.name.partition("-")[0]
 
     @property
+    def estimate_s(self) -> float:
+        """The estimated duration, with the setup."""
+        return 60 * (self.setup_minutes + self.minutes)
+
+    @property
     def marker_expression(self) -> str:
         """The value of pytest's option -m."""
         return " and ".join([*self.markers, *(f"not {marker}" for marker in self.without)])
@@ -74,7 +79,8 @@ def is_below(file: str, paths: Iterable[str]) -> bool:
     return any(f"{file}/".startswith(f"{path}/") for path in paths)
 
 
-def _files(directory: str, *names: str) -> tuple[str, ...]:
+def files_in(directory: str, *names: str) -> tuple[str, ...]:
+    """Return the paths of test files in a directory of `tests`, given their subjects."""
     return tuple(f"tests/{directory}/test_{name}.py" for name in names)
 
 
@@ -86,7 +92,7 @@ ENVIRONMENT: Final = ("VMPOOL_LENGTH_PERCENT=25", "VMPOOL_TEST_LOG_LINES=1000", 
 # Each of these files occupies about one CPU for a long time. All but the last bring their own
 # kernel, and run the storage tests that this machine's kernel may have no drivers for.
 STORAGE: Final = (
-    *_files("contract/storage", "other_kernel", "other_kernel_iscsi", "other_kernel_lvm"),
+    *files_in("contract/storage", "other_kernel", "other_kernel_iscsi", "other_kernel_lvm"),
     "tests/contract/storage/test_machine_luns.py",
     "tests/e2e/test_ageing.py",
 )
@@ -94,30 +100,30 @@ STORAGE: Final = (
 # They also run one at a time, because the periodic checks of their agents take much of the CPU.
 SAN: Final = (
     "tests/e2e/lab/confined_moves",
-    *_files("e2e/lab", "san_backups", "san_faults", "san_path_loss", "san_restore"),
+    *files_in("e2e/lab", "san_backups", "san_faults", "san_path_loss", "san_restore"),
 )
 # Nothing may run beside these files. The first two overload the machine on purpose, and the others
 # check documented recovery times.
 ALONE: Final = (
-    *_files("e2e/lab", "load_balancing", "short_leases", "nfs_locks"),
+    *files_in("e2e/lab", "load_balancing", "short_leases", "nfs_locks"),
     "tests/e2e/cluster/test_faults.py",
 )
 # Each of these files boots Debian many times, and needs a whole CPU to end within its time limit.
-DEBIAN_GUESTS: Final = _files("e2e/lab", "debian_life", "guides")
+DEBIAN_GUESTS: Final = files_in("e2e/lab", "debian_life", "guides")
 # This file runs three installed pools. A Debian guest beside them does not boot in 15 minutes.
-FAULT_MATRIX: Final = _files("e2e/lab", "fault_matrix")
+FAULT_MATRIX: Final = files_in("e2e/lab", "fault_matrix")
 # Debian 13 runs all other files of their areas. Debian 12 repeats the files that depend on its apt,
-# systemd, libvirt, QEMU, Ceph or AppArmor profiles (docs/design/testing.md#the-release-check).
-ONLY_ON_12: Final = _files("e2e/lab", "update_from_release")
+# systemd, libvirt, QEMU, Ceph or AppArmor profiles (docs/development/tests.md#the-release-check).
+ONLY_ON_12: Final = files_in("e2e/lab", "update_from_release")
 INSTALLED_ON_12: Final = (
     *ONLY_ON_12,
-    *_files("e2e/lab", "first_installation", "package", "repository", "update_in_place"),
-    *_files("e2e/lab", "systemd", "service_restarts", "bridged_machines"),
-    *_files("e2e/lab", "installed_guests", "vmware_cutover"),
+    *files_in("e2e/lab", "first_installation", "package", "repository", "update_in_place"),
+    *files_in("e2e/lab", "systemd", "service_restarts", "bridged_machines"),
+    *files_in("e2e/lab", "installed_guests", "vmware_cutover"),
 )
 NOT_INSTALLED_13: Final = ("tests/servers", *ONLY_ON_12, *DEBIAN_GUESTS, *FAULT_MATRIX)
-CEPH_ON_12: Final = ("tests/contract", *_files("e2e/lab", "ceph_fencing", "ceph_guests"))
-SERVERS_ON_12: Final = _files(
+CEPH_ON_12: Final = ("tests/contract", *files_in("e2e/lab", "ceph_fencing", "ceph_guests"))
+SERVERS_ON_12: Final = files_in(
     "servers", "boot", "file_restore", "iscsi", "migration", "running_guest", "uefi", "validate"
 )
 # These directories test the release's libvirt, QEMU and restic.
@@ -189,10 +195,11 @@ STEPS: Final = (
         Step(
             f"programs-{number}",
             f"libvirt, QEMU and restic of Debian {number}",
-            minutes=10,
+            minutes=8 if number == "12" else 14,
             setup_minutes=3,
             paths=PROGRAMS,
             ignored=STORAGE,
+            markers=("nightly",) if number == "12" else (),  # CI never sees Debian 13.
             without=("ceph", "installed"),
             workers=3,
             release=release,
@@ -232,7 +239,7 @@ STEPS: Final = (
     Step(
         "installed-guests",
         "Debian guests and the guides on Debian 13",
-        minutes=45,
+        minutes=30,
         setup_minutes=5,
         minutes_max=90,
         paths=DEBIAN_GUESTS,
@@ -285,14 +292,14 @@ STEPS: Final = (
     Step(
         "sim-seeds",
         "1,000 fresh seeds",
-        minutes=45,
+        minutes=30,
         minutes_max=120,
         command=("sh", "-c", CAMPAIGN),
     ),
     Step(
         "sim-restores",
         "200 fresh seeds with a pool restore",
-        minutes=10,
+        minutes=7,
         command=("sh", "-c", RESTORE_CAMPAIGN),
     ),
     Step(
@@ -319,7 +326,7 @@ STEPS: Final = (
     Step(
         "faults-lab",
         "20 injections on QEMU",
-        minutes=10,
+        minutes=7,
         command=(PYTHON, "-m", "bench.faults", "--seed={seed}", "--hypervisor=lab"),
     ),
     Step(
@@ -355,11 +362,11 @@ STEPS: Final = (
     Step(
         "system-13",
         "CI's tests with real processes on Debian 13",
-        minutes=40,
+        minutes=34,
         setup_minutes=3,
-        paths=("tests/contract", "tests/e2e", "tests/integration"),
-        # This file creates its own Debian 13, which is not possible inside a minimal system.
-        ignored=("tests/e2e/lab/test_releases.py",),
+        paths=("tests/e2e", "tests/integration"),
+        # The last file creates its own Debian 13, which is not possible inside a minimal system.
+        ignored=(*PROGRAMS, "tests/e2e/lab/test_releases.py"),
         markers=(),
         without=("nightly",),
         workers=4,

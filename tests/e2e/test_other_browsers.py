@@ -1,6 +1,6 @@
 """A smoke test of the web UI in Firefox and WebKit, with native key presses and clicks.
 
-The release check runs further web UI tests in these browsers, with VMPOOL_BROWSER=firefox or
+`make test-slow` runs further web UI tests in these browsers, with VMPOOL_BROWSER=firefox or
 webkit.
 """
 

@@ -1,7 +1,7 @@
 """No guest is lost in an outage that is shorter than the HA timeout, or that affects the whole
 network.
 
-CI runs a short form with simulated guests and the minimum timeout. The release check runs all
+CI runs a short form with simulated guests and the minimum timeout. `make test-slow` runs all
 cases on machines that are installed from the package, with QEMU guests and default settings. With
 `-s`, each case prints how long the hosts needed after the outage to hold leases again.
 """

@@ -1,6 +1,6 @@
 """Every operation works for every ordinary VM, on simulated hosts.
 
-CI runs each operation and each kind of VM with each storage and state, and the release check the
+CI runs each operation and each kind of VM with each storage and state, and `make test-slow` the
 other cells. To run some cells, select them by their IDs:
 `pytest tests/e2e/operation_matrix -m "" -k "local-cloud and move_host"`.
 """

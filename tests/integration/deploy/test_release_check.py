@@ -10,9 +10,12 @@ from typing import Final
 
 import pytest
 
-from deploy.release_check.record import COMMAND, PAGE, RECORD, Entry, Record
-from deploy.release_check.runner import LOGS, Runner, current_commit
+from deploy.release_check.candidate import clean_commit
+from deploy.release_check.page import PAGE
+from deploy.release_check.record import COMMAND, Entry, Record
+from deploy.release_check.runner import LOGS, Runner
 from deploy.release_check.steps import Step
+from deploy.release_check.suites import GATE
 from tests.source_files import ROOT
 from tests.support.pool import until
 
@@ -21,10 +24,13 @@ pytestmark = pytest.mark.nightly
 
 PROGRAM: Final = """
 import sys
+from dataclasses import replace
 from pathlib import Path
 from deploy.release_check.__main__ import main
 from deploy.release_check.steps import Step
-sys.exit(main(sys.argv[1:], Path.cwd(), [{}]))
+from deploy.release_check.suites import GATE, SLOW
+suites = (replace(x, steps=[{}]) for x in (GATE, SLOW))
+sys.exit(main(sys.argv[1:], Path.cwd(), *suites))
 """
 STEP: Final = "Step('all', '', minutes=0, paths=('tests',), markers=()"
 HEADER: Final = """
@@ -71,8 +77,14 @@ class Project:
             finally:
                 process.kill()
 
+    def record(self) -> Record:
+        return Record.read(self.root / GATE.record)
+
+    def head(self) -> str:
+        return clean_commit(self.root, [GATE.record, PAGE])
+
     def entry(self, name: str) -> Entry:
-        return Record.read(self.root).entries["all", f"tests/test_{name}.py"]
+        return self.record().entries["all", f"tests/test_{name}.py"]
 
     def notes(self) -> list[str]:
         return (self.root.parent / "notes").read_text().split()
@@ -81,7 +93,7 @@ class Project:
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
     root = tmp_path / "project"
-    for directory in (root / "tests", (root / RECORD).parent, (root / PAGE).parent):
+    for directory in (root / "tests", (root / GATE.record).parent, (root / PAGE).parent):
         directory.mkdir(parents=True)
     (root / ".gitignore").write_text(".vmpool\n__pycache__\n")
     (root / "pytest.ini").write_text("[pytest]\nmarkers = slow\n")
@@ -118,7 +130,7 @@ def test_each_outcome_is_recorded_and_no_file_hides_another(project: Project, wo
     assert (mixed.passed, mixed.skipped) == (1, {"why": 1})
     assert mixed.failed == ["tests/test_d_mixed.py::test_fails"]
     assert (teardown.passed, len(teardown.failed)) == (0, 1)
-    assert (good.passed, good.failed, good.commit) == (1, [], current_commit(project.root))
+    assert (good.passed, good.failed) == (1, [])
     assert "41 == 42" in (project.root / LOGS / "all/tests.test_d_mixed.py.log").read_text()
     assert sorted(project.notes()) == ["test_d_mixed", "test_f_good"]
 
@@ -131,7 +143,7 @@ def test_it():
         time.sleep(600)
 """
     project.add_tests(a=PASSES, b=waits_once, c=PASSES)
-    commit = current_commit(project.root)
+    commit = project.head()
     with project.start() as process:
         try:
             until(lambda: project.notes()[1:] and project.entry("a").passed, what="b is running")
@@ -148,25 +160,25 @@ def test_it():
 
     assert project.notes() == ["test_a", daemon, "test_c"]
     assert not is_running(daemon)
-    assert f"All results are from commit {commit}," in (clone.root / PAGE).read_text()
+    assert f"for commit {commit}," in (clone.root / PAGE).read_text()
 
 
 def test_only_the_failed_or_discarded_files_run_again(project: Project) -> None:
     project.add_tests(a=PASSES, b="def test_it(): import support; note(__name__)", c=PASSES)
     assert project.check() == 1
-    seed = Record.read(project.root).seed
+    seed = project.record().seed
     (project.root / "tests/support.py").touch()
+    project.commit()
     assert project.check() == 1, "a failure stays"
     assert project.check("--discard", "tests/test_a.py") == 0
 
     assert project.check("--failed") == 3
-    assert project.entry("b").commit == f"{project.entry('c').commit}-dirty"
     assert project.check("all") == 0
 
     assert project.notes() == ["test_a", "test_c", "test_b", "test_a"]
-    assert Record.read(project.root).seed == seed
+    assert project.record().seed == seed
     assert project.check("--discard") == 0
-    assert Record.read(project.root).seed == 0
+    assert project.record().seed == 0
     assert all(project.entry(name).is_pending for name in "abc")
 
 
@@ -177,21 +189,42 @@ def test_results_count_for_one_product_tree(project: Project) -> None:
     project.add_tests(b=f"{PASSES}  # changed")
     assert project.check() == 0
     assert project.notes() == ["test_a", "test_b", "test_b"]
-    assert "All results are for the product tree" in (project.root / PAGE).read_text()
+    assert project.record().commit == project.head()
 
     (project.root / "product.py").touch()
-    assert project.check("--discard", "tests/test_a.py") == 0
-    assert project.check() == 1
-    assert project.entry("a").is_pending
-    assert project.check("--after-fix", "a timeout") == 0
-    assert project.notes()[3:] == ["test_a"]
-    assert "predate these product fixes: a timeout." in (project.root / PAGE).read_text()
+    project.commit()
+    assert project.check("--list") == 3
+    assert project.check() == 0
+    assert project.notes()[3:] == ["test_a", "test_b"]
 
 
-def test_no_result_is_recorded_if_the_product_changes_during_its_test(project: Project) -> None:
-    project.add_tests(a="def test_it(): pathlib.Path('product.py').touch()")
+@pytest.mark.parametrize("file", ["product.py", "tests/support.py"])
+def test_uncommitted_changes_are_refused(project: Project, file: str) -> None:
+    project.add_tests(a=PASSES)
+    (project.root / file).touch()
+    assert (project.check(), project.notes()) == (1, [])
+    assert not (project.root / GATE.record).exists()
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["touch x.py", "git -c user.name=t -c user.email=t commit -m x $(echo >>pytest.ini) -a"],
+)
+def test_no_result_is_recorded_if_the_tree_changes_during_its_test(
+    project: Project, script: str
+) -> None:
+    project.add_tests(a=f"def test_it(): assert os.system({script!r}) == 0")
     assert project.check() == 1
     assert project.entry("a").is_pending
+
+
+def test_the_slow_tests_resume_after_any_change_and_leave_the_tree_alone(project: Project) -> None:
+    project.add_tests(a=PASSES, b=PASSES)
+    assert project.check("--slow", "tests/test_a.py") == 0
+    (project.root / "product.py").touch()
+    assert project.check("--slow") == 0
+    assert project.notes() == ["test_a", "test_b"]
+    assert not any((project.root / file).exists() for file in (GATE.record, PAGE))
 
 
 def test_no_file_starts_that_would_end_after_the_time_limit(project: Project) -> None:
@@ -200,7 +233,7 @@ def test_no_file_starts_that_would_end_after_the_time_limit(project: Project) ->
     an_hour = "    now = time.time\n    time.time = lambda: now() + 3_600"
     project.add_tests(a=notes_process + an_hour, b=notes_process, c=PASSES)
     long = Entry(step="all", file="tests/test_c.py", seconds=3_600)
-    Record(1, {(long.step, long.file): long}).write(project.root)
+    Record(1, {(long.step, long.file): long}).write(project.root / GATE.record)
 
     assert project.check("--minutes=30") == 3
 
@@ -213,7 +246,7 @@ def test_a_run_takes_only_the_files_that_its_workers_can_finish(project: Project
     entries = [Entry(step="all", file=name, seconds=60 * x) for name, x in minutes.items()]
     step = Step("all", "", minutes=0, setup_minutes=10, workers=2)
 
-    chosen, seconds = Runner(project.root, [step]).plan(step, entries, limit_s=60 * 55)
+    chosen, seconds = Runner(project.root, GATE).plan(step, entries, limit_s=60 * 55)
 
     assert ([entry.file for entry in chosen], seconds) == (["d", "c", "a"], 60 * 50)
 
@@ -221,7 +254,7 @@ def test_a_run_takes_only_the_files_that_its_workers_can_finish(project: Project
 def test_an_estimate_outlasts_an_early_failure_and_its_discarding(project: Project) -> None:
     project.add_tests(a="def test_it(): 1 / 0")
     long = Entry(step="all", file="tests/test_a.py", seconds=3_600)
-    Record(1, {(long.step, long.file): long}).write(project.root)
+    Record(1, {(long.step, long.file): long}).write(project.root / GATE.record)
     assert (project.check(), project.check("--discard")) == (1, 0)
     assert project.entry("a") == long
 
@@ -248,7 +281,7 @@ def test_an_area_runs_alone_with_its_markers_and_commands(project: Project) -> N
     """
     project.add_tests(a=f"@pytest.mark.slow\n{PASSES}\ndef test_quick(): 1 / 0", b=PASSES)
     assert project.check("x") == 1
-    record = Record.read(project.root)
+    record = project.record()
     assert {key: entry.failed for key, entry in record.entries.items()} == {
         ("x-slow", "tests/test_a.py"): [],
         ("x-command", COMMAND): ["the exit code was 4"],
