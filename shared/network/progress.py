@@ -4,6 +4,11 @@ An idle timeout does not detect that, because a single byte resets it. Instead, 
 time budget. Waiting for the peer uses the budget up, and each byte adds to it, up to the grace
 period. A peer that averages the minimum rate may therefore pause for the grace period, and a slower
 one runs out of time.
+
+An upload through the leader has a lower minimum rate, because XenServer sends very little data
+while it exports an empty part of a disk. When a host sends or receives an XVA, skipped zeros count
+as progress. Time that the pool spends waiting for a host does not count against a transfer through
+the leader.
 """
 
 from typing import Final

@@ -1,7 +1,7 @@
 """XenAPI errors, with one class per error code.
 
 Every error that a client can receive is one of these. Parameters are strings in XenAPI's order
-(docs/reference/xenapi.md#errors). Any other exception is a bug, and reaches the client as INTERNAL_ERROR
+(docs/api/errors.md). Any other exception is a bug, and reaches the client as INTERNAL_ERROR
 without a traceback.
 
 The code is derived from the class name, so HostOffline is HOST_OFFLINE, unless the class sets

@@ -4,6 +4,11 @@ Each API method and route declares what is recorded for it (`Audit`). Guest data
 logs are handed out only after their event is in the log. Denials and reads of the audit log are
 counted (audit_counts.py), and do not depend on a working log.
 
+The response to a denied request does not wait for its event, and a read of the audit log waits for
+its event for at most a second. However, the scope and the blocked operations of a change are
+checked in order with the other changes, so that response waits while the event log is stalled. If
+the stall lasts, the leader steps down.
+
 See docs/design/monitoring.md#disclosures-and-denials.
 """
 

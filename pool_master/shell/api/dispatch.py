@@ -4,6 +4,10 @@ Queries read the pool state, and all changes go through the log writer. Every er
 failure with a XenAPI code. An accepted call is completed even if its client disconnects. A call
 that conflicts with a running operation waits for that operation and is then retried
 (docs/reference/xenapi.md#how-a-call-is-processed).
+
+A call that waits for a conflicting operation is validated again when the blocking object changes,
+and in any case after a delay that doubles from 0.5 to 20 s. `event.from` and `event.next` wait for
+a leader as long as they would wait for changes.
 """
 
 import asyncio

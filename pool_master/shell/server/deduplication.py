@@ -16,6 +16,10 @@ identical clone calls, a third is new if both responses arrived, but a retry if 
 The event log does not record which responses arrived. Another master therefore recognizes only
 calls that cannot have been answered (api/repeated_calls.py), and after a leader change clients must
 check whether the object exists (docs/reference/clients.md).
+
+A retry must have the same body, and arrive within 60 s. If the response was already sent, the
+client may have read it. The time limit is then 2 s, and applies only to clients that reuse a
+connection for several calls.
 """
 
 import asyncio

@@ -5,8 +5,20 @@ then. dm-log-writes logs each write once a flush has made it durable, along with
 This needs a kernel with that driver, which machine.py provides.
 
 A `PluggedDisk` loses power while it is in use, which discards the data that is only in the page
-cache. It works with any kernel that has loop devices. docs/reference/durability.md states which
-faults it cannot show.
+cache. It works with any kernel that has loop devices.
+
+A copy of a `PluggedDisk`'s backing file has only what was flushed, also by other processes such as
+`qemu-img`. The tests mount such a copy from the end of each operation. For most operations, they
+also mount one from before each flush, rename, link and deletion. The mount options
+`data=writeback,noauto_da_alloc` keep ext4 from hiding a missing flush of a file. The tests cannot
+show the following:
+
+- A missing flush of a directory, if a later flush on the same file system follows. That flush
+  commits all earlier changes of names. XFS and Btrfs do the same. vmpool relies on this for the new
+  parent directories of a flushed file.
+- A missing flush after a merge or a raw import, because QEMU's tools also flush when they exit.
+- A power failure in the middle of a program such as `qemu-img`, or of a SQLite transaction.
+- Data that reaches the disk early, in part or in another order. Direct I/O counts as flushed.
 """
 
 import errno

@@ -438,7 +438,22 @@ SESSION_MODEL: Final = ClassModel(
 
 EVENT_MODEL: Final = ClassModel(
     name="event",
-    doc="Asynchronous event registration and handling",
+    doc="""Asynchronous event registration and handling.
+
+    - event.from returns `{events, valid_ref_counts, token}`. The events describe the objects
+      that have changed since the token, in their current state. An object that was created and
+      destroyed in the interval has no event. The token `""` returns every object as an `add`
+      event. Events are ordered by type: `add`, `mod`, `del`. Only `del` events have no
+      `snapshot`.
+    - Each entry of `classes` is `"*"`, a case-insensitive class name, or `class/ref`. There can
+      be at most 2,000 entries.
+    - If nothing has changed, the call waits for up to `timeout` seconds, and then returns a
+      valid token and no events. A call that waits for whole classes returns 50 ms after the
+      first change. A call that names only individual objects returns immediately after a
+      change. After more than 2,000 changes to any objects, a call may return early without
+      events.
+    - event.register, event.unregister and event.next are the legacy interface.
+    """,
     fields=fields_of(EventRecord),
     has_get_all=False,
     methods=(
