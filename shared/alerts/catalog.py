@@ -165,7 +165,7 @@ HOST_OVERLOADED: Final = _HOSTS.condition(
 HOST_DEGRADED: Final = _HOSTS.condition(
     "HOST_DEGRADED",
     CRITICAL,
-    "A live host has a [condition](../explanation/host-conditions.md) that is not about one SR or "
+    "A live host has a [condition](../how-to/runbook/host-degraded.md) that is not about one SR or "
     "network, such as a hung hypervisor or an exhausted resource. `about` is the "
     "dependency.",
     remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
@@ -209,7 +209,8 @@ HOST_OUTDATED: Final = _HOSTS.condition(
 HOST_NEEDS_PATCHING: Final = _HOSTS.condition(
     "HOST_NEEDS_PATCHING",
     WARNING,
-    "A machine has had pending security updates for a week, or needs a reboot. `about` is its UUID.",
+    "For a week, a machine has had pending security updates or has failed to check for them, or it "
+    "needs a reboot. `about` is its UUID.",
     remedy="Run [`vmpool pool patch`](../how-to/patch-hosts.md).",
     until="the updates are installed and the machine has rebooted",
     link=Link.HOSTS,

@@ -64,7 +64,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
         "busy_changed_us",
         "load_outdated_until_us",
     ),
-    MachinePackages: ("reported_at", "security_since"),
+    MachinePackages: ("reported_at", "security_since", "unchecked_since"),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due", "access_since"),
     PendingComparison: ("due",),

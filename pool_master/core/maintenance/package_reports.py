@@ -28,7 +28,7 @@ from shared.protocol.guest_limits import printable
 from shared.schedules.time_zones import format_date
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.patching import PackageReport
+from shared.xenapi.patching import PackageReport, PatchStep
 
 SECURITY_OVERDUE: Final = timedelta(days=7)
 # This does not apply to the response to a request of the current run.
@@ -61,6 +61,7 @@ def report_packages(pool: Pool, context: Context, machine: str, report: str) -> 
         report=new,
         reported_at=context.now,
         security_since=_security_since(known, new, context.now),
+        unchecked_since=_unchecked_since(known, new, context.now),
         outdated_guests={
             vm.ref: vm.incarnation for vm in vms if vm and host and vm.resident_on == host.ref
         },
@@ -140,6 +141,9 @@ def _alert_text(pool: Pool, machine: str, now: datetime) -> str:
         names = join_truncated(_security_packages(known.report), PACKAGES_NAMED_MAX)
         since = format_date(known.security_since)
         sentences.append(f"{name} has had pending security updates since {since}: {names}.")
+    if EPOCH < known.unchecked_since <= now - SECURITY_OVERDUE:
+        since, problem = format_date(known.unchecked_since), known.report.response.problem
+        sentences.append(f"{name} has not been able to check for updates since {since}: {problem}.")
     if reasons := known.report.reboot_reasons:
         sentences.append(f"{name} needs a reboot: {'; '.join(reasons)}.")
     return " ".join(sentences)
@@ -155,6 +159,13 @@ def _security_since(known: MachinePackages | None, new: PackageReport, now: date
     if known and not pending.isdisjoint(_security_packages(known.report)):
         return known.security_since
     return now if pending else EPOCH
+
+
+def _unchecked_since(known: MachinePackages | None, new: PackageReport, now: datetime) -> datetime:
+    """Return since when the machine's checks have failed, so that it may miss security updates."""
+    if new.disabled or not (new.response.step == PatchStep.CHECK and new.response.problem):
+        return EPOCH
+    return known.unchecked_since if known and known.unchecked_since != EPOCH else now
 
 
 def _printable(value: Any) -> Any:

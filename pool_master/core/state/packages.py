@@ -15,10 +15,12 @@ class MachinePackages(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 
     Attributes:
         security_since: since when security updates have been pending, or EPOCH if none is.
+        unchecked_since: since when each check for updates has failed, or EPOCH.
         outdated_guests: the incarnation of each guest that ran an old QEMU at the time of the report.
     """
 
     report: PackageReport
     reported_at: datetime
     security_since: datetime = EPOCH
+    unchecked_since: datetime = EPOCH
     outdated_guests: dict[VmRef, int] = NO_ENTRIES

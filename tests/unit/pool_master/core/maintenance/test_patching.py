@@ -9,7 +9,7 @@ from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILI
 from pool_master.core.rules.alerts import active_alerts
 from shared.alerts import catalog
 from shared.xenapi.jobs import PatchJob, UpdateJob
-from shared.xenapi.patching import UPDATES_MAX, PackageUpdate, PatchResponse
+from shared.xenapi.patching import UPDATES_MAX, PackageUpdate, PatchResponse, PatchStep
 from shared.xenapi.refs import NULL
 from tests.support.facts import (
     HOST,
@@ -75,6 +75,18 @@ def test_security_updates_raise_an_alert_once_the_oldest_is_a_week_old() -> None
     assert example.answer("host.get_patch_status", HOST)["security_updates"] == "2"
     newer = PackageUpdate(package="curl", installed="1", available="2", is_security=True)
     assert alert_texts(report(example, 1, updates=(newer,))) == []
+
+
+def test_checks_that_fail_for_a_week_raise_an_alert() -> None:
+    def check(example: Example, number: int, problem: str = "the mirror is gone") -> Example:
+        response = PatchResponse(request=number, step=PatchStep.CHECK, problem=problem)
+        return report(example, 1, response=response)
+
+    example = check(two_machines(), 1)
+    assert alert_texts(check(example.after(6 * DAY_S), 2)) == []
+    (text,) = alert_texts(example.after(DAY_S))
+    assert "the mirror is gone" in text
+    assert alert_texts(check(example, 3, "")) == []
 
 
 def test_the_reboots_of_a_run_raise_no_alert_unless_it_stops() -> None:
