@@ -21,7 +21,7 @@ from vmpool.machine.jobs.installation import NOT_INSTALLED, pending_installation
 from vmpool.machine.joining import client, server
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.patching import responder
-from vmpool.machine.patching.apt import PatchError
+from vmpool.machine.patching.apt import NO_HTTP_REDIRECTS, PatchError
 from vmpool.machine.patching.responder import PatchResponder
 from vmpool.machine.patching.steps import Steps
 
@@ -138,10 +138,11 @@ async def test_no_response_is_sent_if_apt_outlives_systemd_run(
 async def test_the_pools_proxy_cannot_forge_the_packages_of_an_unsigned_source(
     host: Host, monkeypatch: pytest.MonkeyPatch, name: str, text: str, *, is_proxied: bool
 ) -> None:
-    exceptions: list[str] = []
+    exceptions, options = list[str](), list[str]()
 
     async def execute(steps: Steps, _step: PatchStep) -> None:
         exceptions.extend(steps.apt.variables["no_proxy"].split(","))
+        options.extend(steps.apt.options)
 
     for path, content in {"sources.list": "deb http://mirror/debian a main", name: text}.items():
         (file := host.root / "etc/apt" / path).parent.mkdir(parents=True, exist_ok=True)
@@ -151,6 +152,7 @@ async def test_the_pools_proxy_cannot_forge_the_packages_of_an_unsigned_source(
     host.request(PatchStep.CHECK)
     await host.start_service().respond(host.read(), host.machine)
     assert ("mirror" not in exceptions) == is_proxied
+    assert options == ([] if is_proxied else [*NO_HTTP_REDIRECTS])
 
 
 async def test_an_inactive_request_gets_a_response_but_is_not_executed(host: Host) -> None:

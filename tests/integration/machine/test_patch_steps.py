@@ -2,13 +2,17 @@
 
 import asyncio
 import os
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from subprocess import PIPE
+from threading import Thread
 from typing import Final
 
 import pytest
@@ -17,7 +21,7 @@ from shared.process.background import run_program_async
 from shared.xenapi.patching import PackageReport, PackageUpdate, PatchStep
 from tests.support.apt_repository import MAIN, SECURITY, AptRepository
 from vmpool.machine.patching import checks, steps
-from vmpool.machine.patching.apt import UNATTENDED, Apt, PatchError
+from vmpool.machine.patching.apt import NO_HTTP_REDIRECTS, UNATTENDED, Apt, PatchError
 from vmpool.machine.patching.steps import OPT_OUT, Steps
 
 pytestmark = pytest.mark.skipif(shutil.which("apt-get") is None, reason="needs apt")
@@ -228,3 +232,34 @@ def test_only_guests_whose_qemu_was_replaced_are_outdated(tmp_path: Path) -> Non
         (tmp_path / f"{pid}/exe").symlink_to(f"/usr/bin/{program}")
         (tmp_path / f"{pid}/cmdline").write_text(f"qemu\0-uuid\0guest{pid}\0")
     assert [*checks.outdated_guests(tmp_path)] == ["guest1"]
+
+
+class Redirecting(SimpleHTTPRequestHandler):
+    """Serves its directory, and redirects each path below /moved there."""
+
+    def do_GET(self) -> None:
+        if not self.path.startswith("/moved/"):
+            super().do_GET()
+            return
+        self.send_response(302)
+        self.send_header("Location", self.path.removeprefix("/moved"))
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+
+async def test_apt_can_be_kept_from_following_a_redirect(
+    machine: ScratchMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    machine.repository.publish("library", "2")
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Redirecting, directory=tmp_path)) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}/moved"
+        sources = re.sub(rf"\w+:/*{tmp_path}", url, machine.repository.sources())
+        (machine.root / "etc/apt/sources.list").write_text(sources)
+        try:
+            await machine.steps.apt.refresh()
+            with pytest.raises(PatchError, match="302"):
+                await replace(machine.steps.apt, options=NO_HTTP_REDIRECTS).refresh()
+        finally:
+            server.shutdown()

@@ -44,6 +44,11 @@ _OPTIONS: Final = (
     *("--option=DPkg::Options::=--force-confdef", "--option=DPkg::Options::=--force-confold"),
     "--option=DPkg::Lock::Timeout=600",
 )
+# apt never follows a redirect from HTTPS to HTTP.
+NO_HTTP_REDIRECTS: Final = (
+    "--option=Acquire::http::AllowRedirect=false",
+    "--option=Acquire::https::AllowRedirect=true",
+)
 # For example: Inst libc6 [2.36-9] (2.36-9+deb12u3 Debian-Security:12/stable-security [amd64])
 _INSTALLED: Final = re.compile(r"^Inst (\S+) (?:\[(\S+)\] )?\((\S+) (.*?) ?\[\S+\]\)", re.MULTILINE)
 _DEBIAN_RELEASE: Final = re.compile(r"\bDebian(?:-Security)?:(\d+)")
@@ -56,15 +61,19 @@ class PatchError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Apt:
-    """Runs apt with `variables` in its environment. `archives` is the directory for downloads."""
+    """Runs apt with `variables` in its environment, and with `options` when it may download.
+
+    `archives` is the directory for downloads.
+    """
 
     archives: str
     variables: Mapping[str, str] = field(default_factory=dict)
+    options: Sequence[str] = ()
 
     async def refresh(self) -> None:
         """Download the package lists. Raises PatchError unless all sources work."""
         await self._run(
-            *("apt-get", "update", "--quiet", "--error-on=any"),
+            *("apt-get", "update", "--quiet", "--error-on=any", *self.options),
             timeout_s=REFRESH_TIMEOUT_S,
             failure="a package source cannot be used",
         )
@@ -119,7 +128,8 @@ class Apt:
 
     def command(self, arguments: Sequence[str]) -> list[str]:
         """Return the command that installs the result of `select`. It needs UNATTENDED."""
-        return ["apt-get", *_OPTIONS, f"--option=Dir::Cache::Archives={self.archives}", *arguments]
+        archives = f"--option=Dir::Cache::Archives={self.archives}"
+        return ["apt-get", *_OPTIONS, *self.options, archives, *arguments]
 
     async def assert_configured(self) -> None:
         """Raise PatchError if dpkg has left a package half installed."""

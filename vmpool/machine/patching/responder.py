@@ -47,7 +47,7 @@ from vmpool.machine.joining.client import ConnectionCache, fetch_plan
 from vmpool.machine.joining.messages import MemberRequest
 from vmpool.machine.joining.package_reports import record_packages
 from vmpool.machine.joining.plan_store import PlanStore
-from vmpool.machine.patching.apt import UNATTENDED, Apt, PatchError
+from vmpool.machine.patching.apt import NO_HTTP_REDIRECTS, UNATTENDED, Apt, PatchError
 from vmpool.machine.patching.checks import lock_holder, unsigned_servers
 from vmpool.machine.patching.steps import OPT_OUT, Steps
 
@@ -128,10 +128,12 @@ class PatchResponder:
         if step is PatchStep.REBOOT:
             return "a host reboots through its agent" if machine.is_host else self._steps.disabled()
         proxy = await asyncio.to_thread(request_proxy, plan, self._identity, machine)
-        if proxy:  # A pool-admin chooses it, and must not thereby choose what root installs.
-            unsigned = await asyncio.to_thread(unsigned_servers, self._root)
+        apt = self._steps.apt
+        # A pool-admin chooses the proxy, and must not thereby choose what root installs.
+        if proxy and (unsigned := await asyncio.to_thread(unsigned_servers, self._root)):
             proxy = replace(proxy, exceptions=(*proxy.exceptions, *unsigned))
-        apt = replace(self._steps.apt, variables=proxy_variables(proxy))
+            apt = replace(apt, options=NO_HTTP_REDIRECTS)  # They could lead through the proxy.
+        apt = replace(apt, variables=proxy_variables(proxy))
         try:
             await replace(self._steps, apt=apt, install=partial(_install, proxy)).execute(step)
         except (PatchError, OSError) as error:
