@@ -102,7 +102,7 @@ def start(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool)
     hosts:
 
     1. Hosts that fail VM.assert_can_boot_here are excluded. Of the others, those with the mildest
-       conditions remain (docs/explanation/host-conditions.md). Hosts that lack the VM's machine
+       conditions remain (docs/how-to/runbook/host-degraded.md). Hosts that lack the VM's machine
        type, or the GRUB image for its `PV_bootloader`, are avoided.
     2. The host in `affinity` is chosen if it is a candidate. Otherwise the first candidate in
        `other_config:preferred-hosts` is chosen.

@@ -146,7 +146,7 @@ def assert_can_boot_here(pool: Pool, self: Vm, host: Host) -> None:
     14. `VCPUs_max` exceeds the host's CPUs, and `platform:vcpu-unrestricted` is not set:
         HOST_NOT_ENOUGH_PCPUS.
     15. A condition of the host affects the VM
-        (docs/explanation/host-conditions.md#effects-on-new-work): VM_INCOMPATIBLE_WITH_THIS_HOST.
+        (docs/how-to/runbook/host-degraded.md#effects-on-new-work): VM_INCOMPATIBLE_WITH_THIS_HOST.
     16. A disk is missing, busy with another operation, or in use elsewhere: VDI_MISSING,
         VDI_READONLY, OTHER_OPERATION_IN_PROGRESS or VDI_IN_USE.
     """
