@@ -16,7 +16,7 @@ TIMES: Final = 4
 # What looks at every host for every start, or at every VM, is quadratic, and may be no more than a
 # small part.
 GROWTH_MAX: Final = 5.0
-# The peak memory per VM in bytes, with one master. docs/explanation/simulation.md has this figure.
+# The peak memory per VM in bytes, with one master. docs/development/simulator.md has this figure.
 VM_MAX: Final = 45_000
 
 
