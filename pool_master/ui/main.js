@@ -1,1 +1,1 @@
-import"./chunk-4ZYIMAZN.js";
+import"./chunk-SWTLFWH7.js";

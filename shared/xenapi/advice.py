@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from shared.xenapi.wording import describe_field, format_size, readable
+from shared.xenapi.wording import describe_field, format_size, readable, readable_parameters
 
 ADVICE: Final[dict[str, str]] = {
     "BACKUP_FAILED": "{1}",
@@ -426,7 +426,7 @@ class ErrorParameter(str):
             case "word":
                 return shlex.quote(self.removeprefix("OpaqueRef:"))
             case "list":
-                name = self.lower().replace("_", "-")
+                name = "vbd" if self == "drive" else self.lower().replace("_", "-")
                 return f"{name} list" if name in {"vm", "host", "task"} else f"{name}-list"
             case _:
                 return str(self)
@@ -445,6 +445,7 @@ def describe_error(description: Sequence[str], name_of: Callable[[str], str]) ->
     """Return the cause of an error, without its code and without advice."""
     if not description:
         return "no cause was recorded"
+    description = readable_parameters(description)
     code, *parameters = description
     # A job's error can quote another one, as the CLI shows it.
     words = [_QUOTED_CODE.sub(lambda x: "" if x[1] in ADVICE else x[0], x) for x in description]

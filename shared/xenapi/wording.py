@@ -1,15 +1,14 @@
 """Rewrites XenAPI's terms in a message for a person: references, sizes in bytes, and "VBD".
 
-Errors keep their parameters on the wire. The renderers of errors, alerts and audit log entries
-pass their texts through `readable` instead. ui/src/api/errors.ts has the same rules
-(docs/design/api.md#data-not-text).
+Errors keep their parameters on the wire, and the renderers of errors, alerts and audit log entries
+reword them. ui/src/api/errors.ts has the same rules (docs/design/api.md#data-not-text).
 
-A name that looks like a reference or a size can be reworded too, unless it belongs to the message's
-own object. An ambiguous local SR is "NAME on HOST", which the CLI accepts.
+A sentence can contain users' names. A term is therefore reworded only where an error's code says
+that it is a class or a size. An ambiguous local SR is "NAME on HOST", which the CLI accepts.
 """
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 _REFERENCE: Final = re.compile(r"OpaqueRef:([\w-]*)")
@@ -17,26 +16,32 @@ _UNITS: Final = (("PiB", 2**50), ("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20),
 _DECIMALS_MAX: Final = 16
 # Smaller numbers of bytes, such as an MTU, are easier to read as they are. The largest MTU
 # would be rounded up to a size that is refused.
-_BYTES: Final = re.compile(r"\b(?!65535 )(?:\d{5,20}|\d{1,3}(?:,\d{3}){2,6}|\d{2,3},\d{3}) bytes\b")
-# The value of a field for a size, as in "virtual_size cannot be 1073741824".
-_SIZE_FIELD: Final = re.compile(
-    r"\b(memory m(?:ax|in)imum|memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)"
-)
+_BYTES: Final = re.compile(r"\b(?!65535 )(\d{5,20}) bytes\b")
+# The code and the first parameter of an error about the value of a field for a size.
+_SIZE_FIELD: Final = r"(?:INVALID_VALUE|VALUE_NOT_SUPPORTED) [\w.\[\]]{0,30}(?:memory\w{0,20}|size)"
 # The errors whose numbers are all sizes, with their parameters. The numbers already have units if
 # a client quotes a text that the pool has rewritten.
 _SIZE_ERROR: Final = re.compile(
-    r"\b(?:HOST_NOT_ENOUGH_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)"
+    r"\b(?:HOST_NOT_ENOUGH_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL|"
+    rf"{_SIZE_FIELD})"
     r"(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes| [KMGTP]iB))){1,3}"
-)
-# A size that shares the unit of another one, as in "only 1048576 of 2097152 bytes".
-_PAIRED: Final = re.compile(
-    r"\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)"
 )
 # A lower bound that would seem to have the unit of the upper one, as in "1 to 64 TiB".
 _LOWER_BOUND: Final = re.compile(r"\b[1-9]\d{0,3}(?= to \d{6,20} bytes)")
+# A size without a unit: the field's value, or a larger lower bound.
+_PLAIN_SIZE: Final = re.compile(r"^\d{7,20}\b(?! bytes)|\b\d{5,20}(?= to \d{5,20} bytes)")
 _NUMBER: Final = re.compile(r"(?<=[ ,])\d+")
-# A path or a hyphenated name is not the class.
-_VBD: Final = re.compile(r"(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])")
+# The errors whose first parameter is a class or a method.
+_CLASS_ERRORS: Final = (
+    *("DEVICE_DETACH_TIMEOUT", "HANDLE_INVALID", "MAP_DUPLICATE_KEY", "MESSAGE_METHOD_UNKNOWN"),
+    *("MESSAGE_PARAMETER_COUNT_MISMATCH", "OTHER_OPERATION_IN_PROGRESS", "RBAC_PERMISSION_DENIED"),
+    *("UNIQUENESS_CONSTRAINT_VIOLATION", "UUID_INVALID"),
+)
+# Such an error for the class VBD, or one of that class's own codes.
+_VBD_ERROR: Final = re.compile(
+    rf"\b(?:{'|'.join(_CLASS_ERRORS)}) VBD(?:\.\w+)?\b|"
+    r"\bVBD_(CDS_MUST_BE_READONLY|IS_EMPTY|NOT_EMPTY|NOT_REMOVABLE_MEDIA|NOT_UNPLUGGABLE)\b"
+)
 # The record or map that contains a field or setting, which may itself be in a record.
 _CONTAINER: Final = re.compile(r"^(?:record\.)?(?:other_config:)?")
 # The names of fields. Any other field is shown with spaces in place of its underscores.
@@ -85,7 +90,7 @@ FIELD_LABELS: Final = {
 }
 # The names of whole maps, where FIELD_LABELS has the words before a key.
 _MAP_LABELS: Final = {"blocked_operations": "list of blocks", "other_config": "list of settings"}
-_NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|\d{5}| bytes|SR_|_MEMORY|VDI_")
+_NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|SR_|_MEMORY|VDI_|VALUE")
 
 
 def format_size(amount: int, decimals: int = 1) -> str:
@@ -133,7 +138,7 @@ def readable(
     *,
     names: Collection[str] = (),
 ) -> str:
-    """Return the text with names for references, units for sizes, and "drive" for "VBD".
+    """Return the text with names for references, and with the errors that it quotes reworded.
 
     `name_of` returns the name for a reference, or nothing if it is unknown. Its results are not
     rewritten, and neither are the `names` that the text already contains.
@@ -143,24 +148,38 @@ def readable(
     for name in sorted(names, key=len, reverse=True):
         if name in text and readable(name) != name:
             return name.join(readable(part, name_of, names=names) for part in text.split(name))
-    text = _VBD.sub(_describe_vbd, _with_units(text))
+    text = _SIZE_ERROR.sub(lambda error: _with_units(_NUMBER.sub(r"\g<0> bytes", error[0])), text)
+    text = _VBD_ERROR.sub(_describe_vbd_error, text)
     return _REFERENCE.sub(lambda found: name_of(found[0]) or describe_reference(found[0]), text)
 
 
-def _describe_vbd(found: re.Match[str]) -> str:
-    """Return the words for the class VBD, or for one of its methods or error codes."""
-    suffix = found[1]
-    return "drives" if suffix == "s" else f"drive {suffix[1:].replace('_', ' ').lower()}".rstrip()
+def readable_parameters(description: Sequence[str]) -> list[str]:
+    """Return an error's code and parameters, with "drive" for the class VBD and units for sizes."""
+    words = [*description]
+    if words[1:] and words[0] in _CLASS_ERRORS:
+        words[1] = "drive" if words[1] == "VBD" else describe_method(words[1])
+    elif words[2:] and re.fullmatch(_SIZE_FIELD, " ".join(words[:2])):
+        text = _PLAIN_SIZE.sub(r"\g<0> bytes", "\0".join(words[2:]))
+        words[2:] = _with_units(_LOWER_BOUND.sub(r"\g<0> B", text)).split("\0")
+    return words
+
+
+def describe_method(method: str) -> str:
+    """Return a method of the class VBD in words, such as "drive plug", and any other unchanged."""
+    found = re.fullmatch(r"(?:Async\.)?VBD\.(\w+)", method)
+    return f"drive {found[1].replace('_', ' ').lower()}" if found else method
+
+
+def _describe_vbd_error(found: re.Match[str]) -> str:
+    if found[1]:
+        return describe_method(f"VBD.{found[1]}")
+    return " ".join(readable_parameters(found[0].split()))
 
 
 def _with_units(text: str) -> str:
-    text = _SIZE_ERROR.sub(lambda error: _NUMBER.sub(r"\g<0> bytes", error[0]), text)
-    text = _SIZE_FIELD.sub(r"\1\2\3 bytes", text)
-    text = _PAIRED.sub(r"\g<0> bytes", text)
-    text = _LOWER_BOUND.sub(r"\g<0> B", text)
-    amounts = {x: int(x.removesuffix(" bytes").replace(",", "")) for x in _BYTES.findall(text)}
-    decimals = _distinguishing_decimals({*amounts.values()})
-    return _BYTES.sub(lambda found: format_size(amounts[found[0]], decimals), text)
+    """Return a text that has no user's words, with units for its numbers of bytes."""
+    decimals = _distinguishing_decimals({*map(int, _BYTES.findall(text))})
+    return _BYTES.sub(lambda found: format_size(int(found[1]), decimals), text)
 
 
 def _distinguishing_decimals(amounts: Collection[int]) -> int:

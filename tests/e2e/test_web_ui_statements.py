@@ -60,6 +60,17 @@ def test_srs_with_equal_names_are_shown_and_selected_with_their_host(
     assert not authentication.get_by_role("button", name="Change password").count()
 
 
+def test_an_error_keeps_the_names_in_its_sentence(page: Any, xenapi: Any) -> None:
+    view, text = open_view(page, "Tasks"), "VBD and 65536 bytes share a disk"
+    task = xenapi.task.create("names in an error", "")
+    xenapi.task.set_error_info(task, ["OPERATION_NOT_ALLOWED", text])
+    xenapi.task.set_status(task, "failure")
+    row = view.get_by_role("row").filter(has_text="names in an error")
+    row.get_by_text("failed").first.wait_for()
+    assert text in page.locator("main").inner_text()
+    xenapi.task.destroy(task)
+
+
 @pytest.mark.nightly
 def test_no_error_is_shown_with_a_reference_plain_bytes_or_vbd(page: Any, xenapi: Any) -> None:
     view = open_view(page, "Tasks")

@@ -23,7 +23,7 @@ from pool_master.shell.audit.method_phrases import VERBS, indefinite, template_o
 from pool_master.shell.audit.routine import SEED_READING
 from pool_master.shell.log.event_descriptions import describe_load_move, truncate
 from shared.xenapi.refs import NULL
-from shared.xenapi.wording import readable
+from shared.xenapi.wording import describe_method, readable
 
 # A phrase lists at most this many VMs by name.
 VMS_LISTED_MAX: Final = 3
@@ -114,7 +114,8 @@ def is_inspection(recorded: ev.RecordedEvent) -> bool:
 
 def plain_phrase(recorded: ev.RecordedEvent, refs: Sequence[str]) -> Phrase:
     """Return a phrase with only the name of the event's task, and its main object."""
-    label = truncate(readable(getattr(recorded.event, "name_label", "").removeprefix("Async.")))
+    method = getattr(recorded.event, "name_label", "").removeprefix("Async.")
+    label = truncate(readable(describe_method(method)))
     return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
 
 

@@ -20,7 +20,7 @@ from shared.schedules.time_zones import format_clock
 from shared.xenapi.advice import describe_error
 from shared.xenapi.validation import Report
 from shared.xenapi.vm_keys import DELETION_PROTECTION
-from shared.xenapi.wording import describe_setting, readable
+from shared.xenapi.wording import describe_method, describe_setting, readable
 
 NameResolver = Callable[[str], str]
 # Event types that are shown only on request.
@@ -526,7 +526,7 @@ def requester_of(entry: Mapping[str, str]) -> str:
 
 def describe_cause(cause: str) -> str:
     """Return the display text for a stored cause: a report type, a controller or an API method."""
-    return _CAUSE_DESCRIPTIONS.get(cause) or readable(cause.removeprefix("Async."))
+    return _CAUSE_DESCRIPTIONS.get(cause) or readable(describe_method(cause.removeprefix("Async.")))
 
 
 def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> str:
@@ -607,9 +607,10 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
             words = {"what": _OPERATIONS.get(detail["operation"], detail["operation"])}
         case "StorageOperationAccepted" | "BackupJobAccepted":
             method = detail["name_label"].removeprefix("Async.")
-            words = {"what": _METHOD_DESCRIPTIONS.get(method, method)}
+            words = {"what": _METHOD_DESCRIPTIONS.get(method) or describe_method(method)}
         case "TaskCreated":
-            words = {"name_label": readable(detail["name_label"].removeprefix("Async."))}
+            method = detail["name_label"].removeprefix("Async.")
+            words = {"name_label": readable(describe_method(method))}
         case "VdiMoved" if detail["vdi"] == NULL:
             words = {"vdi": "of another pool"}
         case "ConsoleOpened":
@@ -780,7 +781,7 @@ def _field_text(key: str, value: Any, name_of: NameResolver) -> str:
     if key == "error_info" and isinstance(value, list):
         return truncate(describe_error(value, name_of), ERROR_CHARACTERS_MAX)
     if key in _PROSE_FIELDS and isinstance(value, str):
-        return truncate(readable(value, name_of))
+        return truncate(readable(describe_method(value) if key == "method" else value, name_of))
     return _as_text(value, name_of)
 
 

@@ -115,30 +115,36 @@ export function errorMessage(error: unknown, label = ""): string {
  * its parameters. References among the parameters are replaced by the objects' names. `label` is that
  * of the form's field which the error concerns.
  */
-export function errorMessageForCode(code: string, parameters: string[], label = ""): string {
+export function errorMessageForCode(code: string, given: string[], label = ""): string {
+  const parameters = readableParameters(code, given);
   const format = errorFormatters.get(code);
   if (format) return readable(format(parameters.map((each) => nameOf(each) || each)));
   // The errors with XenServer's numbers have a complete message.
   const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : lookUp(ERROR_MESSAGES, code);
-  if (!text) return readable([code.toLowerCase().replaceAll("_", " "), ...parameters].join(": "));
+  if (!text) return readable([inWords(code), ...parameters].join(": "));
+  const sizes = parameters.filter((each) => /^\d{1,20}$/.test(each)).map(Number);
   const filled = text.replace(/\{(\d):?(\w*)\}/g, (_, index, kind) => {
     const value = parameters[Number(index)] ?? "?";
     if (kind === "field") return label ? `“${label}”` : describeField(value);
     if (kind === "value") return value.trim() ? value : "empty";
     if (kind !== "size" || !/^\d+$/.test(value)) return value;
-    return value.length > 4 ? `${value} bytes` : formatBytes(Number(value));
+    return formatApart(Number(value), sizes);
   });
   return readable(filled).replace(/\.\.$/, "."); // some reasons already end with a period
 }
 
 // The same rules as in shared/xenapi/wording.py.
 const BYTES = /\b(?!65535 )\d{5,20} bytes\b/g;
-const SIZE_FIELD = /\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)/g;
-const SIZE_CODE = /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)/;
+const SIZE_FIELD = /(?:INVALID_VALUE|VALUE_NOT_SUPPORTED) [\w.[\]]{0,30}(?:memory\w{0,20}|size)/;
+const SIZE_CODE = /\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL/;
 const PARAMETER = /[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes|\s[KMGTP]iB))/;
-const SIZE_ERROR = new RegExp(`${SIZE_CODE.source}(?:${PARAMETER.source}){1,3}`, "g");
-const PAIRED =
-  /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
+const SIZE_ERROR = new RegExp(
+  `\\b(?:${SIZE_CODE.source}|${SIZE_FIELD.source})(?:${PARAMETER.source}){1,3}`,
+  "g",
+);
+const PLAIN_SIZE = /^\d{7,20}\b(?! bytes)|\b\d{5,20}(?= to \d{5,20} bytes)/g;
+const CLASS_ERROR =
+  /^(?:DEVICE_DETACH_TIMEOUT|(?:HANDLE|UUID)_INVALID|MAP_DUPLICATE_KEY|MESSAGE_\w+|UNIQUENESS_\w+)$/;
 const LOWER_BOUND = /\b[1-9]\d{0,3}(?= to \d{6,20} bytes)/g;
 const DECIMALS_MAX = 16;
 
@@ -147,26 +153,43 @@ function describeField(path: string): string {
   return lookUp(FIELD_LABELS, name) ?? name;
 }
 
-/** Return a text from the pool with names for references, units for sizes, and "drive" for "VBD". */
-export function readable(text: string): string {
-  const marked = text
-    .replace(SIZE_ERROR, (error) => error.replace(/([ ,]\d+)/g, "$1 bytes"))
-    .replace(SIZE_FIELD, "$1$2$3 bytes")
-    .replace(PAIRED, "$& bytes")
-    .replace(LOWER_BOUND, "$& B");
-  const amounts = new Set(marked.match(BYTES)?.map((each) => Number.parseInt(each, 10)));
-  // Different sizes must look different.
+const inWords = (term: string): string =>
+  term
+    .replace(/^VBD(?:[._]|$)/, "drive ")
+    .replaceAll("_", " ")
+    .toLowerCase()
+    .trim();
+
+/** Format a size so that it differs from the other `sizes` of its message. */
+function formatApart(bytes: number, sizes: number[]): string {
+  const amounts = new Set(sizes);
   let decimals = 1;
-  const format = (bytes: number) => formatBytes(bytes, { isPrecise: true, decimals });
+  const format = (each: number) => formatBytes(each, { isPrecise: true, decimals });
   while (decimals < DECIMALS_MAX && new Set([...amounts].map(format)).size < amounts.size)
     decimals += 1;
-  return marked
-    .replace(BYTES, (each) => format(Number.parseInt(each, 10)))
-    .replace(/(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])/g, (_, suffix: string) =>
-      suffix === "s"
-        ? "drives"
-        : `drive ${suffix.slice(1).replaceAll("_", " ").toLowerCase()}`.trim(),
-    )
+  return format(bytes);
+}
+
+/** Return a text that has no user's words, with units for its numbers of bytes. */
+function withUnits(text: string): string {
+  const sizes = text.match(BYTES)?.map((each) => Number.parseInt(each, 10)) ?? [];
+  return text.replace(BYTES, (each) => formatApart(Number.parseInt(each, 10), sizes));
+}
+
+/** Return an error's parameters with "drive" for the class VBD, and with units for a field's size. */
+function readableParameters(code: string, parameters: string[]): string[] {
+  const [first = "", ...others] = parameters;
+  if (CLASS_ERROR.test(code) && /^VBD\b/.test(first)) return [inWords(first), ...others];
+  const head = `${code} ${first}`;
+  if (others.length === 0 || head.match(SIZE_FIELD)?.[0] !== head) return parameters;
+  const marked = others.join("\0").replace(PLAIN_SIZE, "$& bytes").replace(LOWER_BOUND, "$& B");
+  return [first, ...withUnits(marked).split("\0")];
+}
+
+/** Return a text from the pool with names for references, and with units in the errors that it quotes. */
+export function readable(text: string): string {
+  return text
+    .replace(SIZE_ERROR, (error) => withUnits(error.replace(/([ ,]\d+)/g, "$1 bytes")))
     .replace(
       /OpaqueRef:([\w-]*)/g,
       (ref, uuid) =>

@@ -8,7 +8,7 @@ from shared.xenapi.totp import (
     decode_login_refusal,
 )
 from shared.xenapi.vm_keys import STAGING_BLOCK
-from shared.xenapi.wording import readable
+from shared.xenapi.wording import readable, readable_parameters
 from vmpool.client.errors import ApiError
 from vmpool.client.output.pci import describe_obstacle
 
@@ -69,7 +69,7 @@ def explain(refusal: ApiError) -> str:
 
     References are replaced by the names that `add_names` has stored in the error.
     """
-    words = [ErrorParameter(word or "empty") for word in refusal.description]
+    words = [ErrorParameter(word or "empty") for word in readable_parameters(refusal.description)]
     template = template_for(refusal.description)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
         template = DISK_LOCKED_ADVICE
@@ -112,4 +112,4 @@ def _one_line(refusal: ApiError, text: str) -> str:
     """Return the finished message. The text of a VBD_ error says the same as its code."""
     prefix = "" if refusal.code.startswith("VBD_") else f"{refusal.code}: "
     text = readable(text, refusal.names.get, names=refusal.names.values())
-    return " ".join(f"{prefix}{text}".split())
+    return " ".join(filter(None, map(str.strip, f"{prefix}{text}".splitlines())))

@@ -12,7 +12,7 @@ from typing import Any, Final
 from shared.schedules.time_zones import format_time
 from shared.settings.ha_timeout import timeout_of
 from shared.xenapi.host_status import HostState, host_state
-from shared.xenapi.wording import readable
+from shared.xenapi.wording import describe_method, readable
 from vmpool.client.progress import describe_task
 
 NULL: Final = "OpaqueRef:NULL"
@@ -412,7 +412,7 @@ def _task_row(ref: str, task: Mapping[str, Any], title: Mapping[str, str]) -> Ta
         about=title.get("vm_name", ""),
         error_info=tuple(task["error_info"]),
         description=describe_task(task),
-        title=title.get("title") or readable(task["name_label"]),
+        title=title.get("title") or readable(describe_method(task["name_label"])),
         error=title.get("error") or readable(" ".join(task["error_info"][:1])),
     )
 

@@ -8,6 +8,7 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.audit.entries import full_entry
 from shared.alerts.catalog import ALERT_TYPES
 from shared.xenapi import errors
+from shared.xenapi.advice import describe_error
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import derive
 from shared.xenapi.wording import readable
@@ -15,7 +16,8 @@ from tests.golden.samples import _EVENTS
 from tests.support.facts import HOST, OTHER_VM, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import given
 from tests.support.wording import JARGON, SIZE, sample_errors
-from vmpool.client.errors import ApiError
+from vmpool.cli.app import error_text
+from vmpool.client.errors import ApiError, OperationError
 from vmpool.client.output.advice import explain
 
 ERRORS = sample_errors(VM)
@@ -37,7 +39,7 @@ def test_the_cli_rewords_each_error_and_keeps_its_parameters(names: dict[str, st
 def test_each_alert_is_reworded_whichever_error_it_quotes() -> None:
     example = given(*a_pool(1), vm_created(name_label="web"))
     texts = [" ".join(description) for description in ERRORS]
-    cases = [(x, f"VBD {HOST} {SIZE} bytes") for x in ALERT_TYPES.values()]
+    cases = [(x, f"SR_FULL {SIZE} {HOST}") for x in ALERT_TYPES.values()]
     for kind, text in (*cases, *((ALERT_TYPES["VM_CRASHED"], text) for text in texts)):
         raised = new_alert_event(text, kind, text, cls=MessageClass.VM, obj_uuid=VM_UUID)
         example.record([raised])
@@ -63,9 +65,8 @@ def test_each_audit_sentence_is_reworded() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("1073741825 bytes exceed 1073741824 bytes", "1.000000001 GiB exceed 1 GiB"),
+        ("SR_FULL 1073741825 1073741824", "SR_FULL 1.000000001 GiB 1 GiB"),
         ("SR_FULL 10737418240 1048576", "SR_FULL 10 GiB 1 MiB"),
-        ("only 1048576 of 2097152 bytes", "only 1 MiB of 2 MiB"),
         ("frames of 9000 bytes", "frames of 9000 bytes"),
         ("event 123456789", "event 123456789"),
     ],
@@ -128,3 +129,20 @@ def test_a_range_in_bytes_keeps_its_bounds(field, value, shown):
 
 def test_a_vm_in_an_internal_network_has_a_remedy():
     assert "move their NICs" in explain(ApiError(["VM_REQUIRES_NETWORK", "web", "private"]))
+
+
+@pytest.mark.parametrize(
+    "name", ["VBD", "VBDs", "VBD.old", "VBD_OLD", "65536 bytes", "size 10000000", "a  b"]
+)
+def test_a_name_in_a_sentence_or_a_suggested_command_is_not_reworded(name: str) -> None:
+    text = f"{name} is in use: run `vmpool vm stop '{name}'`"
+    assert text in explain(ApiError(["OPERATION_NOT_ALLOWED", text]))
+    assert f"cannot be {name}." in explain(ApiError(["INVALID_VALUE", "name_label", name]))
+    assert text in describe_error(["OPERATION_NOT_ALLOWED", text], str)
+    assert error_text(OperationError(text)) == text
+
+    example = given(*a_pool(1), vm_created(name_label="web"))
+    kind = ALERT_TYPES["VM_CRASHED"]
+    raised = new_alert_event("id", kind, text, cls=MessageClass.VM, obj_uuid=VM_UUID)
+    example.record([raised])
+    assert example.pool.alerts[raised.message].body == text

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-55FVVTJ2.js";import"./chunk-XZRFE6KE.js";import"./chunk-7HKXBUR3.js";import"./chunk-LFLDEEE2.js";import"./chunk-5BNA63SK.js";import"./chunk-ICUPJIDO.js";import"./chunk-VMJ4PITA.js";import"./chunk-4ZYIMAZN.js";export{o as CreateVm,m as images,r as isos};

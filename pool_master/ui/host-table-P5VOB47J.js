@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-CRY65TPF.js";import"./chunk-DN3EERJR.js";import"./chunk-Q262O6LZ.js";import"./chunk-76GMZCXK.js";import"./chunk-4VF3BFNC.js";import"./chunk-HGGETEO3.js";import"./chunk-4ZYIMAZN.js";export{o as HostTable};

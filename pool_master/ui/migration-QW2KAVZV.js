@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-COMII4WY.js";import"./chunk-RNUWL7AH.js";import"./chunk-MG7IS2AF.js";import"./chunk-5BNA63SK.js";import"./chunk-ICUPJIDO.js";import"./chunk-4ZYIMAZN.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
