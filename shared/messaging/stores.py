@@ -1,16 +1,17 @@
 """Queries between the masters' machines about the health of their log stores.
 
 NATS cannot provide this information. It still counts a server that has lost records as up to date,
-and also a wiped server for several seconds.
+and for several seconds also a wiped server, or one whose catch-up has stalled.
 """
 
+import asyncio
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
 from shared.messaging.bus import Bus, BusUnavailable
-from shared.messaging.stream_replicas import fetch_replica_status
+from shared.messaging.stream_replicas import fetch_replica_status, fetch_replicas_and_ends
 from shared.messaging.topics import Topics
 
 # The key in the leader bucket that names the machine whose store is being repaired, if any. All
@@ -35,21 +36,56 @@ class StoreState(Struct, kw_only=True):
 
 
 async def fetch_store_state(
-    bus: Bus, topics: Topics, name: str, *, is_urgent: bool = False, timeout_s: float
+    bus: Bus,
+    topics: Topics,
+    name: str,
+    *,
+    is_urgent: bool = False,
+    log_end: int = 0,
+    timeout_s: float,
 ) -> StoreState:
     """Ask the machine of the master `name` for the state of its log store.
 
     The result is from the machine's last check, or from a new check if `is_urgent` is set.
+    Otherwise, an event log that has not reached the sequence number `log_end` counts as damage. A
+    machine of 0.3.0 ignores that number.
 
     Raises:
         BusUnavailable: The machine does not respond in time, or its response is invalid.
     """
-    request = URGENT if is_urgent else b""
+    request = URGENT if is_urgent else b"%d" % log_end if log_end else b""
     response = await bus.request(topics.store(name), request, timeout_s=timeout_s)
     try:
         return msgspec.msgpack.decode(response, type=StoreState)
     except msgspec.MsgspecError as error:
         raise BusUnavailable(f"{name} sent an invalid response: {error}") from error
+
+
+async def fetch_store_completeness(
+    bus: Bus, topics: Topics, *, timeout_s: float
+) -> dict[str, bool]:
+    """Return, by nats-server name, whether its store is intact and has the whole event log.
+
+    NATS and the server's machine must agree. NATS alone decides if no machine service responds, as
+    with `vmpool up`. The result is empty for a standalone server.
+
+    Raises:
+        BusUnavailable: NATS does not list its streams.
+    """
+    status, ends = await fetch_replicas_and_ends(bus, timeout_s=timeout_s)
+
+    async def is_confirmed(name: str) -> bool:
+        end = ends.get(topics.log_stream, 0)
+        try:
+            store = await fetch_store_state(bus, topics, name, log_end=end, timeout_s=timeout_s)
+        except BusUnavailable:
+            return True
+        return not store.damage
+
+    current = [name for name in status if status[name]]
+    return status | dict(
+        zip(current, await asyncio.gather(*map(is_confirmed, current)), strict=True)
+    )
 
 
 async def fetch_all_store_states(

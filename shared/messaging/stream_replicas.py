@@ -65,21 +65,29 @@ async def fetch_replica_status(bus: Bus, *, timeout_s: float) -> dict[str, bool]
     Raises:
         BusUnavailable: The first response did not arrive in time, or did not cover all streams.
     """
-    status = await _query_replica_status(bus, timeout_s=timeout_s)
+    return (await fetch_replicas_and_ends(bus, timeout_s=timeout_s))[0]
+
+
+async def fetch_replicas_and_ends(
+    bus: Bus, *, timeout_s: float
+) -> tuple[dict[str, bool], dict[str, int]]:
+    """Return the results of `fetch_replica_status` and `fetch_last_sequences` together."""
+    streams = await _list_streams(bus, timeout_s=timeout_s)
+    status = _replica_status(streams)
     with suppress(BusUnavailable, TimeoutError):
         async with asyncio.timeout(RECHECKS_TIMEOUT_S):
             for _ in range(RECHECKS_MAX):
                 if all(status.values()):
                     break
                 await asyncio.sleep(RECHECK_DELAY_S)
-                latest = await _query_replica_status(bus, timeout_s=timeout_s)
+                latest = _replica_status(await _list_streams(bus, timeout_s=timeout_s))
                 status = {name: x or status.get(name, False) for name, x in latest.items()}
-    return status
+    return status, _last_sequences(streams)
 
 
-async def _query_replica_status(bus: Bus, *, timeout_s: float) -> dict[str, bool]:
+def _replica_status(streams: list[_Stream]) -> dict[str, bool]:
     is_current: dict[str, bool] = {}
-    for stream in await _list_streams(bus, timeout_s=timeout_s):
+    for stream in streams:
         cluster = stream.cluster
         leader = [_Replica(cluster.leader, current=True)] if cluster.leader else []
         for replica in [*leader, *cluster.replicas]:
@@ -93,10 +101,11 @@ async def fetch_last_sequences(bus: Bus, *, timeout_s: float) -> dict[str, int]:
     Raises:
         BusUnavailable: No response arrived in time, or it did not cover all streams.
     """
-    return {
-        stream.config.name: stream.state.last_seq
-        for stream in await _list_streams(bus, timeout_s=timeout_s)
-    }
+    return _last_sequences(await _list_streams(bus, timeout_s=timeout_s))
+
+
+def _last_sequences(streams: list[_Stream]) -> dict[str, int]:
+    return {stream.config.name: stream.state.last_seq for stream in streams}
 
 
 async def _list_streams(bus: Bus, *, timeout_s: float) -> list[_Stream]:

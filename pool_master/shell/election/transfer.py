@@ -24,8 +24,7 @@ from pool_master.core.state.pool_record import host_part_of
 from pool_master.shell.election.leadership import ANY_OTHER_MASTER, LeaderKey
 from pool_master.shell.election.registry import MasterEntry, MasterRegistry
 from shared.messaging.bus import Bus, BusUnavailable
-from shared.messaging.stores import fetch_store_state
-from shared.messaging.stream_replicas import fetch_replica_status
+from shared.messaging.stores import fetch_store_completeness
 from shared.messaging.topics import Topics
 from shared.xenapi.errors import HaAbortNewMaster, HaIsEnabled
 from shared.xenapi.refs import HostRef
@@ -156,28 +155,12 @@ class LeadershipTransfer:
         empty for a single server, which has no replicas.
         """
         try:
-            complete = await fetch_replica_status(self._bus, timeout_s=STORE_STATUS_TIMEOUT_S)
-        except BusUnavailable:
-            return None
-        damaged = await asyncio.gather(*(self._is_damaged(name) for name in complete))
-        return {
-            name: "complete" if is_complete and not is_damaged else "behind"
-            for (name, is_complete), is_damaged in zip(complete.items(), damaged, strict=True)
-        }
-
-    async def _is_damaged(self, name: str) -> bool:
-        """Return whether a server's log store is damaged or under repair.
-
-        NATS cannot report this, so the server's machine service is queried. The result is False if
-        that service does not respond.
-        """
-        try:
-            store = await fetch_store_state(
-                self._bus, self._topics, name, timeout_s=STORE_STATUS_TIMEOUT_S
+            complete = await fetch_store_completeness(
+                self._bus, self._topics, timeout_s=STORE_STATUS_TIMEOUT_S
             )
         except BusUnavailable:
-            return False  # No machine service monitors the store, as in `vmpool up`.
-        return store.damage != ""
+            return None
+        return {name: "complete" if x else "behind" for name, x in complete.items()}
 
     async def _designate(self, ref: HostRef, pool: Pool) -> None:
         """Transfer the leadership to the master on the machine of host `ref`.

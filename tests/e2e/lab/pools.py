@@ -27,10 +27,7 @@ def joins(first: CleanMachine, machine: CleanMachine) -> None:
 
 
 def verify_log(machine: CleanMachine) -> None:
-    """Assert that the event log is valid, once all nats-servers have caught up.
-
-    `pool.get_masters` can report a log store as complete a few seconds before that.
-    """
+    """Assert that the event log is valid, once all nats-servers have caught up."""
 
     def has_caught_up() -> bool:
         done = machine.run("log", "verify", "--json", "--config", "/etc/vmpool/master.toml")

@@ -58,6 +58,12 @@ def test_a_flipped_bit_is_found_before_and_after_the_first_scan(store: Path) -> 
     assert known.scan(is_urgent=True) == state
 
 
+def test_the_end_of_a_stream_is_found_without_a_scan(store: Path) -> None:
+    files = StoreScanner(store, gapless=TOPICS.log_stream)
+    assert files.has_reached(TOPICS.log_stream, RECORDS)
+    assert not files.has_reached(TOPICS.log_stream, RECORDS + 1)
+
+
 def test_an_unmodified_file_is_read_again_if_that_is_urgent(store: Path) -> None:
     (block,) = store.glob(f"jetstream/*/streams/{TOPICS.log_stream}/msgs/1.blk")
     long_ago = block.stat().st_mtime - 3_600

@@ -17,7 +17,7 @@ from shared.messaging.bus import BusUnavailable
 from shared.messaging.link import StreamRefused
 from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect
-from shared.messaging.stream_replicas import fetch_replica_status
+from shared.messaging.stores import fetch_store_completeness
 from shared.messaging.streams import STREAM_NOT_FOUND
 from shared.messaging.topics import Topics
 from shared.process.periodic_jobs import JOB_STATES_FILE, JobState
@@ -174,9 +174,10 @@ async def _fetch_log_status(config: MasterConfig) -> tuple[bool, dict[str, bool]
     A missing stream counts as an empty log.
     """
     async with nats_connection(config) as bus:
-        replicas = await fetch_replica_status(bus, timeout_s=RESPONSE_TIMEOUT_S)
+        topics = Topics(config.pool)
+        replicas = await fetch_store_completeness(bus, topics, timeout_s=RESPONSE_TIMEOUT_S)
         try:
-            return await JetStreamLog(bus, Topics(config.pool)).last() is None, replicas
+            return await JetStreamLog(bus, topics).last() is None, replicas
         except LogUnavailable as error:
             cause = error.__cause__
             if isinstance(cause, StreamRefused) and cause.code == STREAM_NOT_FOUND:

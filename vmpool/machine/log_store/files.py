@@ -31,7 +31,8 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from struct import Struct
@@ -154,6 +155,21 @@ class StoreScanner:
             if is_urgent:
                 self._is_urgent.clear()
 
+    def has_reached(self, stream: str, sequence: int) -> bool:
+        """Return whether a stream's files have reached a sequence number.
+
+        Only the last records are read, and not verified, so this does not wait for a scan.
+        """
+        files = self._directory.glob(f"{STREAMS.removesuffix('*')}{stream}/msgs/*.blk")
+        for file in sorted(files, key=lambda file: int(file.stem), reverse=True):
+            with suppress(OSError):  # The server may have removed the file.
+                sequences = [*_sequences_in(file.read_bytes())]
+                if any(x & ~_ERASED >= sequence for x in sequences):
+                    return True
+                if any(not x & _ERASED for x in sequences):
+                    break
+        return False
+
     def _scan_once(self) -> StoreState:
         self._pause_at, self._has_missed_file = time.thread_time() + WORK_SLICE_S, False
         before, self._known = self._known, {}
@@ -263,6 +279,14 @@ def _end_of_record(data: bytes, begin: int) -> int:
         return len(data) + 1
     size: int = _HEAD.unpack_from(data, begin)[0] & ~_HAS_HEADERS
     return begin + max(size, _HEAD.size + _HASH_BYTES)
+
+
+def _sequences_in(data: bytes) -> Iterator[int]:
+    """Yield the sequence field, with its flags, of each whole record of a block file."""
+    begin = 0
+    while (end := _end_of_record(data, begin)) <= len(data):
+        yield _HEAD.unpack_from(data, begin)[1]
+        begin = end
 
 
 def _with_record(block: _Block, key: bytes, record: bytes) -> _Block:

@@ -29,6 +29,9 @@ SCAN_INTERVAL_S: Final = 5.0
 RETRY_DELAY_S_MAX: Final = 600.0
 ALERT_INTERVAL_S: Final = 1.0
 PENDING_ALERTS_MAX: Final = 20
+# A healthy server writes a record a moment after the stream's leader does.
+WRITE_CHECKS_MAX: Final = 5
+WRITE_CHECK_DELAY_S: Final = 0.1
 
 
 class PoolAlerts(Protocol):
@@ -204,7 +207,16 @@ class StoreMonitor:
             return msgspec.msgpack.encode(StoreState(damage="it is being repaired"))
         if data == URGENT:
             self._state = await asyncio.to_thread(self._scanner.scan, is_urgent=True)
+        elif data.isdigit() and not self._state.damage and not await self._has_record(int(data)):
+            return msgspec.msgpack.encode(StoreState(damage="it has not caught up"))
         return msgspec.msgpack.encode(self._state)
+
+    async def _has_record(self, sequence: int) -> bool:
+        for _ in range(WRITE_CHECKS_MAX):
+            if await asyncio.to_thread(self._scanner.has_reached, self._log_stream, sequence):
+                return True
+            await asyncio.sleep(WRITE_CHECK_DELAY_S)
+        return False
 
     def _queue_alert(self, alert: AlertType, predicate: str) -> None:
         """Queue an alert with the text "NAME: the log store of its nats-server `predicate`".
