@@ -85,6 +85,12 @@ class PoolClient:
         """The addresses and credentials with which this client logs in."""
         return self._target
 
+    @property
+    def session_ref(self) -> str:
+        """The reference of the current session, or "" while there is none."""
+        session = self._session
+        return "" if session is None else str(session.handle)
+
     def login(self) -> None:
         """Log in at the first server that responds, following its redirect to the leader.
 

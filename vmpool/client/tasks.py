@@ -100,13 +100,19 @@ def follow_task(
 
 
 def wait_for_task(
-    client: PoolClient, task: str, meter: Meter, on_stall: Callable[[], None] | None = None
+    client: PoolClient,
+    task: str,
+    meter: Meter,
+    on_stall: Callable[[], None] | None = None,
+    *,
+    on_poll: Callable[[], None] = lambda: None,
 ) -> TaskResult:
     """Wait for a task to finish, destroy it, and return its result.
 
     Args:
         meter: Receives the task's progress and status text.
         on_stall: Is called the first time that the task does not change for EVENT_TIMEOUT_S.
+        on_poll: Is called after each response of the leader.
 
     Raises:
         ApiError: The task failed or was cancelled.
@@ -118,6 +124,7 @@ def wait_for_task(
     while record is None or record["status"] in {"pending", "cancelling"}:
         batch = _next_task_events(client, task, token, meter)
         token = batch["token"]
+        on_poll()
         if on_stall is not None and not batch["events"]:
             on_stall()
             on_stall = None

@@ -12,7 +12,7 @@ import select
 import socket
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from threading import Event, Thread
@@ -24,7 +24,14 @@ from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.xenapi.compression import Compressor, create_compressor
 from shared.xenapi.paths import HOST_TRANSFER_PATH
 from vmpool.client.connections import TRANSFER_TIMEOUT_S
-from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, wrap_os_error
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    OperationError,
+    Unreachable,
+    is_leader_unavailable,
+    wrap_os_error,
+)
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import TransferCallback
 
@@ -38,6 +45,8 @@ _CONTINUE, _OK, _FOUND = 100, 200, 302
 # leader.
 TASK_RESULT_TIMEOUT_S: Final = 60.0
 TASK_ERROR_TIMEOUT_S: Final = 5.0
+# The time in which a leader reads the start of a URL's file, and takes over the import's task.
+IMPORT_BEGIN_TIMEOUT_S: Final = 300.0
 # How long an upload may continue to send after its receiver has closed the connection.
 _PEER_CLOSED_GRACE_PERIOD_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
@@ -175,8 +184,12 @@ def upload(
 
 
 @contextmanager
-def _while_progressing(client: PoolClient, task: str, sock: socket.socket) -> Iterator[None]:
+def _while_progressing(
+    client: PoolClient, task: str, sock: socket.socket, on_poll: Callable[[], None] = lambda: None
+) -> Iterator[None]:
     """Let the block wait for a response on `sock` for as long as the task makes progress.
+
+    `on_poll` is called before each poll of the task.
 
     Raises:
         Unreachable: The task has failed, or has made no progress for TRANSFER_TIMEOUT_S.
@@ -185,7 +198,7 @@ def _while_progressing(client: PoolClient, task: str, sock: socket.socket) -> It
 
     def watch() -> None:
         try:
-            _wait_for_stall(client, task, has_ended)
+            _wait_for_stall(client, task, has_ended, on_poll)
         finally:
             if not has_ended.is_set():
                 has_stalled.set()
@@ -209,13 +222,16 @@ def _while_progressing(client: PoolClient, task: str, sock: socket.socket) -> It
             sock.settimeout(timeout_s)
 
 
-def _wait_for_stall(client: PoolClient, task: str, has_ended: Event) -> None:
+def _wait_for_stall(
+    client: PoolClient, task: str, has_ended: Event, on_poll: Callable[[], None]
+) -> None:
     """Poll a task until it fails, its progress stops for TRANSFER_TIMEOUT_S, or the event is set."""
     progress, deadline = 0.0, time.monotonic() + TRANSFER_TIMEOUT_S
     while time.monotonic() < deadline and not has_ended.wait(_PROGRESS_POLL_INTERVAL_S):
         with suppress(ClientError):  # The host continues without a leader.
+            on_poll()
             record = client.call("task.get_record", task)
-            if record["error_info"]:
+            if record["error_info"] or record["status"] == "failure":
                 return
             if float(record["progress"]) > progress:
                 progress = float(record["progress"])
@@ -226,9 +242,37 @@ def request_download(client: PoolClient, path: str, **query: str) -> str:
     """Like `upload`, but the pool fetches the content from the `url` in `query`."""
     with _request(client, path, query) as (connection, target, task):
         connection.request("PUT", target)
-        with _while_progressing(client, task, connection.sock):
+        with _while_progressing(client, task, connection.sock, UrlRequest(client, task).check):
             _check_status(connection.getresponse())
         return _task_result(client, task)
+
+
+class UrlRequest:
+    """Fails the task of an import from a URL if its request, which has just been sent, is lost.
+
+    A leader takes the task over only when it has read the start of the file. If it fails earlier,
+    the next leader knows nothing of the import. The pool refuses to let a client fail a task that it
+    has taken over, and to begin an import under a failed task.
+
+    Attributes:
+        is_abandoned: Whether the task has ended without the pool having taken it over.
+    """
+
+    def __init__(self, client: PoolClient, task: str) -> None:
+        self._client, self._task, self._session = client, task, client.session_ref
+        self._deadline = time.monotonic() + IMPORT_BEGIN_TIMEOUT_S
+        self._is_settled = self.is_abandoned = False
+
+    def check(self) -> None:
+        """Try to fail the task, once the client has logged in again or the time is up."""
+        is_doubtful = self._client.session_ref != self._session or time.monotonic() > self._deadline
+        if is_doubtful and self._client.session_ref and not self._is_settled:
+            try:
+                self._client.call("task.set_status", self._task, "failure")
+            except ClientError as error:
+                self._is_settled = not is_leader_unavailable(error)
+            else:
+                self._is_settled = self.is_abandoned = True
 
 
 def _send_body(

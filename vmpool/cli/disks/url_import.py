@@ -7,10 +7,11 @@ from urllib.parse import unquote, urlencode, urlsplit
 
 from shared.xenapi.paths import FILE_PATH
 from vmpool.cli.disks.contents import REFERENCE
-from vmpool.client.errors import Interrupted
+from vmpool.client.errors import ApiError, Interrupted, OperationError
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tasks import wait_for_task
+from vmpool.client.transfers import UrlRequest
 
 _SCHEMES: Final = ("https://", "http://")
 
@@ -33,6 +34,7 @@ def import_url(client: PoolClient, terminal: Terminal, url: str, **query: str) -
 
     Raises:
         ApiError: The import failed.
+        OperationError: The request was lost, so nothing was imported.
         Interrupted: The user pressed Ctrl-C. The task is cancelled, and leaves nothing behind.
     """
     name = url_file_name(url)
@@ -42,9 +44,17 @@ def import_url(client: PoolClient, terminal: Terminal, url: str, **query: str) -
     query |= {"url": url, "name": name, "session_id": session, "task_id": task, "iso": "refuse"}
     with closing(connection), client.translate_errors():
         connection.request("PUT", f"{FILE_PATH}?{urlencode(query)}")
+        request = UrlRequest(client, task)
         try:
             with terminal.track_task(f"Importing {name}") as meter:
-                result = wait_for_task(client, task, meter)
+                result = wait_for_task(client, task, meter, on_poll=request.check)
+        except ApiError as error:
+            if request.is_abandoned and error.code == "TASK_CANCELLED":
+                raise OperationError(
+                    f"the pool did not begin the import of {name}, probably because its leader has "
+                    "changed: repeat the command"
+                ) from None
+            raise
         except KeyboardInterrupt:
             client.call("task.cancel", task)
             raise Interrupted(f"the import of {name} was cancelled") from None
