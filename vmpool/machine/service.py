@@ -149,7 +149,8 @@ async def run() -> None:
     Raises:
         DeployError: this machine is not in a pool.
     """
-    running = asyncio.create_task(_run())
+    store = PlanStore()
+    running = asyncio.create_task(_run(store))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, running.cancel)
     with contextlib.suppress(asyncio.CancelledError):
@@ -157,20 +158,19 @@ async def run() -> None:
     if await asyncio.to_thread(is_clone):
         return
     if await is_system_stopping():
-        plan = PlanStore().read()
+        plan = store.read()
         machine = plan.member_by_host_key(Identity.load(ROOT).host.public)
         if machine is not None:
             pause_ha_before_shutdown(plan, machine)
 
 
-async def _run() -> None:
+async def _run(store: PlanStore) -> None:
     if await asyncio.to_thread(is_clone):
         log.error("machine.is_copy", why=CLONE_ERROR, advice=CLONE_ADVICE)
     while await asyncio.to_thread(is_clone):  # noqa: ASYNC110 - `vmpool pool rejoin` writes a file
         await asyncio.sleep(MASTER_POLL_INTERVAL_S)
-    store, identity = PlanStore(), Identity.load(ROOT)
-    with contextlib.suppress(OSError):  # The service must also start on a full disk.
-        store.adopt_root_password()
+    identity = Identity.load(ROOT)
+    store.adopt_root_password()
     plan = store.read()
     if not has_systemd():  # With systemd, the master's unit does this.
         await asyncio.to_thread(is_this_machine_revoked)

@@ -34,6 +34,7 @@ class PlanStore:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
+        self._unsaved_password = ""
 
     @property
     def exists(self) -> bool:
@@ -75,13 +76,15 @@ class PlanStore:
         """Copy root's password from a master's password file into the plan.
 
         An administrator changes the password in that file. The machine service logs in with the
-        plan's copy, and a new master receives it.
+        plan's copy, and a new master receives it. If the plan cannot be written, as on a full disk,
+        this object returns the new password nevertheless, and stores it as soon as it can.
         """
         try:
             _, password = read_password_file("root", self._root / ETC / "password").accounts["root"]
         except OSError, KeyError:
             return
-        self.change(lambda plan: replace(plan, password=password) if plan.has_secrets else plan)
+        self._unsaved_password = password
+        self.read()
 
     def merge_from_master(self, theirs: Plan) -> Plan:
         """Update the stored plan with a plan from a master, and return the result.
@@ -179,9 +182,17 @@ class PlanStore:
                 "this machine is not in a pool: create one with `vmpool pool init`, or join one "
                 "with `vmpool pool join TOKEN`"
             )
+        is_current_stored = current == stored
+        if self._unsaved_password and current.has_secrets:
+            current = replace(current, password=self._unsaved_password)
         changed = change(current)
-        if changed != stored:
-            self._write(PLAN, changed)
+        try:
+            if changed != stored:
+                self._write(PLAN, changed)
+            self._unsaved_password = ""
+        except OSError:
+            if changed != current or not is_current_stored:
+                raise
         remove_durably(self._root / NEW_PLAN)
         return changed
 

@@ -46,7 +46,6 @@ async def test_a_revoked_machine_does_not_restart_a_task_whose_cleanup_fails(
     monkeypatch.setattr(internal_errors, "RESTART_DELAY_S", 0.0)
     for name, value in {
         "ROOT": tmp_path,
-        "PlanStore": lambda: store,
         "is_clone": lambda: False,
         "has_systemd": lambda: True,
         "_redirect_clients": do_nothing,
@@ -62,7 +61,7 @@ async def test_a_revoked_machine_does_not_restart_a_task_whose_cleanup_fails(
     monkeypatch.setattr(Member, "leave", do_nothing)
 
     async with asyncio.TaskGroup() as group:
-        running = group.create_task(service._run())
+        running = group.create_task(service._run(store))
         await decided.wait()
         running.cancel()
     assert len(tasks) == 1

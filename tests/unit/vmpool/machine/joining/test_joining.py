@@ -1,5 +1,6 @@
 """Who may join a pool, and which data a master gives to each machine."""
 
+import errno
 import math
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -396,6 +397,28 @@ def test_a_recreated_configuration_file_is_not_world_readable(tmp_path: Path) ->
     modes = {Path("etc/vmpool/nats.conf"): 0o640, Path("etc/pki/CA/cacrl.pem"): 0o644}
     replace_files(dict.fromkeys(modes, b"content"), root=tmp_path)
     assert {path: (tmp_path / path).stat().st_mode & 0o777 for path in modes} == modes
+
+
+def test_a_changed_root_password_is_used_on_a_full_disk_and_stored_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, plan = PlanStore(tmp_path), plans.new_plan("lab", 1)
+    (etc := tmp_path / "etc/vmpool").mkdir(parents=True)
+    (etc / "plan.json").write_bytes(msgspec.json.encode(plan))
+    (etc / "password").write_text("a new password\n")
+
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr("vmpool.machine.joining.plan_store.write_private", fail)
+        store.adopt_root_password()
+        assert api_target(store.read()).password == "a new password"
+        with pytest.raises(OSError, match="No space"):
+            store.change(lambda old: msgspec.structs.replace(old, pool="other"))
+
+    store.read()
+    assert PlanStore(tmp_path).read().password == "a new password"
 
 
 def test_a_changed_root_password_reaches_the_machine_service_and_new_masters(
