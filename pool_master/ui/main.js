@@ -1,1 +1,1 @@
-import"./chunk-SWTLFWH7.js";
+import"./chunk-4FGCWAUC.js";

@@ -60,6 +60,24 @@ def test_srs_with_equal_names_are_shown_and_selected_with_their_host(
     assert not authentication.get_by_role("button", name="Change password").count()
 
 
+def test_the_deletion_protection_of_a_snapshot_is_turned_on_and_off(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    snapshot = xenapi.VM.snapshot(make_vm("guarded"), "before")
+    page.get_by_role("link", name="guarded").click()
+    page.get_by_role("link", name="Snapshots", exact=True).click()
+    protect = page.get_by_role("button", name="Protect snapshot before", exact=True)
+    unprotect = page.get_by_role("button", name="Unprotect snapshot before")
+
+    protect.click()
+    unprotect.wait_for()
+    assert [*xenapi.VM.get_blocked_operations(snapshot)] == ["destroy"]
+
+    unprotect.click()
+    protect.wait_for()
+    assert not xenapi.VM.get_blocked_operations(snapshot)
+
+
 def test_an_error_keeps_the_names_in_its_sentence(page: Any, xenapi: Any) -> None:
     view, text = open_view(page, "Tasks"), "VBD and 65536 bytes share a disk"
     task = xenapi.task.create("names in an error", "")

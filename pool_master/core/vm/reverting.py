@@ -130,10 +130,12 @@ def preview_revert(pool: Pool, snapshot: Vm) -> tuple[StringMap, ...]:
     """vmpool extension: return the disks that VM.revert would detach without replacing them.
 
     The entries are those of SR.preview_forget. If there are any, the call fails for a VM with
-    deletion protection, as VM.revert does.
+    deletion protection, as VM.revert does. It also fails for a replica from another pool while the
+    VM is not Halted.
     """
     if not snapshot.is_a_snapshot or (vm := pool.vms.get(snapshot.snapshot_of)) is None:
         return ()
+    _assert_halted_for_replica(vm, snapshot)
     own = (vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot) if not vbd.is_added)
     replaced, kept, losses = {disk.snapshot_of for disk in own}, _kept_vbds(pool, vm, snapshot), []
     for vbd in (x for x in disks_of(pool, vm) if x.config.VDI not in replaced and x not in kept):

@@ -168,10 +168,8 @@ export async function updateVm(
   changes.set("VM", ref, "affinity", vm.affinity, desired.preferredHost || NULL_REF);
   changes.set("VM", ref, "groups", current.groups, desired.groups);
   if (desired.folder !== current.folder) setKey("folder", folderPath(desired.folder));
-  if (desired.hasDeletionProtection !== current.hasDeletionProtection) {
-    const reason = desired.hasDeletionProtection ? "deletion protection is on" : "";
-    changes.setKey("VM", ref, "blocked_operations:destroy", vm.blocked_operations.destroy, reason);
-  }
+  if (desired.hasDeletionProtection !== current.hasDeletionProtection)
+    setDeletionProtection(changes, vm, desired.hasDeletionProtection);
   if (desired.autostart !== current.autostart) {
     setKey(AUTO_POWERON, desired.autostart ? "true" : "");
     if (desired.autostart && pool.value && pool.value.other_config[AUTO_POWERON] !== "true")
@@ -265,4 +263,10 @@ function noteFullBus(kind: "VBD" | "VIF") {
       "The guest has no free hot-plug slot. The device will be attached at the VM's next start.",
     );
   };
+}
+
+/** Add the change that turns the deletion protection of a VM or snapshot on or off. */
+export function setDeletionProtection(changes: Changes, vm: Vm, isOn: boolean): void {
+  const reason = isOn ? "deletion protection is on" : "";
+  changes.setKey("VM", vm.ref, "blocked_operations:destroy", vm.blocked_operations.destroy, reason);
 }

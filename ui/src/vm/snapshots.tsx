@@ -1,7 +1,8 @@
 // The Snapshots tab of a VM: take, revert to, clone and delete snapshots.
 
-import { records } from "../api/live";
-import type { Vm } from "../api/records";
+import { changesOf } from "../api/changes";
+import { pastRecords, records } from "../api/live";
+import { isFullyLoaded, type Vm } from "../api/records";
 import { reportFailure, reportError, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
@@ -12,10 +13,12 @@ import { confirmAndDelete } from "./deletion";
 import { quiescenceLabel } from "../backups/restore-points";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
-import { isPermitted } from "../api/role";
+import { isPermitted, permissionError } from "../api/role";
 import { lookUp } from "../untrusted";
 import { Badge } from "../severity";
 import { snapshotTree, type TreeLine } from "./snapshot-tree";
+import { setDeletionProtection } from "./changes";
+import { hasDeletionProtection } from "./protection";
 import { clone } from "./clone";
 import { idsOf, type Loss } from "../host/shown-plan";
 import { ObjectList } from "../storage/losses";
@@ -130,6 +133,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
                 >
                   Create VM…
                 </OperationButton>
+                <ProtectionButton snapshot={snapshot} />
                 <OperationButton
                   vm={snapshot}
                   operation="destroy"
@@ -144,6 +148,27 @@ export function Snapshots({ vm }: { vm: Vm }) {
         )}
       </ul>
     </>
+  );
+}
+
+function ProtectionButton({ snapshot }: { snapshot: Vm }) {
+  const isOn = hasDeletionProtection(snapshot);
+  const verb = isOn ? "Unprotect" : "Protect";
+  const label = `${verb} snapshot ${snapshot.name_label}`;
+  const blocker = pastRecords.value
+    ? "The history is read-only."
+    : permissionError("VM.add_to_blocked_operations");
+  const toggle = () => changesOf((each) => setDeletionProtection(each, snapshot, !isOn)).send();
+  return (
+    <button
+      type="button"
+      aria-label={label}
+      disabled={blocker !== "" || !isFullyLoaded(snapshot)}
+      title={blocker || `Turn deletion protection ${isOn ? "off" : "on"}`}
+      onClick={() => void reportFailure(label, toggle())}
+    >
+      {verb}
+    </button>
   );
 }
 

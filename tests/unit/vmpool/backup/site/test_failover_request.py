@@ -65,6 +65,14 @@ def test_a_stalled_failover_does_not_revert_a_vm_that_has_run_meanwhile() -> Non
         assert disks == [teams.disk_of(vm)]
 
 
+def test_the_preview_refuses_a_revert_of_a_running_vm_to_a_replica() -> None:
+    with two_teams() as teams:
+        prepare(client := SimulatedClient(teams))()
+        client.call("VM.start", vm := client.call("VM.get_by_uuid", UUID), False, False)
+        with pytest.raises(ApiError, match="shut the VM down first"):
+            client.call("VM.preview_revert", client.call("VM.get_snapshots", vm)[0])
+
+
 def test_the_other_pool_cannot_prevent_a_failover_with_a_protected_disk() -> None:
     with two_teams() as teams:
         run = prepare(client := SimulatedClient(teams))

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-QVNY64KM.js";import"./chunk-2KSNTMSE.js";import"./chunk-BM3Q6JWS.js";import"./chunk-R5LD5R2V.js";import"./chunk-H5WORCFX.js";import"./chunk-TKYV6BBS.js";import"./chunk-JWLNIZFM.js";import"./chunk-SWTLFWH7.js";export{o as CreateVm,m as images,r as isos};

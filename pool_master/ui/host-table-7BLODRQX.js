@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-XWBFD7GZ.js";import"./chunk-P3QT4HLJ.js";import"./chunk-N2EAXUVR.js";import"./chunk-76GMZCXK.js";import"./chunk-22XGQ5KC.js";import"./chunk-HGGETEO3.js";import"./chunk-SWTLFWH7.js";export{o as HostTable};

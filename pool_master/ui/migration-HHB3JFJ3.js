@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-QEEG4XAD.js";import"./chunk-B24TL75R.js";import"./chunk-XCL4L6ZV.js";import"./chunk-H5WORCFX.js";import"./chunk-TKYV6BBS.js";import"./chunk-SWTLFWH7.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

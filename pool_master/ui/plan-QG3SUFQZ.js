@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m,d as p,e as t}from"./chunk-OGSZVYB2.js";import"./chunk-TKYV6BBS.js";import"./chunk-SWTLFWH7.js";export{o as EVACUATION_ACTIONS,r as computePlan,m as confirmDeclareDead,t as fetchEvacuationPlan,p as retryUntilLeaseExpires};
