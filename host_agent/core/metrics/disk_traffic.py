@@ -1,8 +1,8 @@
 """The counters of a disk, and their metric names, which are those of XenServer's VBDs."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-_LATENCY_SUFFIX: Final = "_latency"
+from shared.protocol.requests.metrics import LATENCY_SUFFIX
 
 
 class Traffic(NamedTuple):
@@ -19,13 +19,5 @@ def traffic_counts(disk: str, *, read: Traffic, write: Traffic) -> dict[str, flo
     for direction, traffic in (("read", read), ("write", write)):
         counts[f"{disk}_{direction}"] = traffic.byte_count
         counts[f"{disk}_iops_{direction}"] = traffic.request_count
-        counts[f"{disk}_{direction}{_LATENCY_SUFFIX}"] = traffic.duration_us
+        counts[f"{disk}_{direction}{LATENCY_SUFFIX}"] = traffic.duration_us
     return counts
-
-
-def iops_name_of(name: str) -> str | None:
-    """Return the name of the IOPS metric that belongs to a latency; None for any other metric."""
-    if not name.endswith(_LATENCY_SUFFIX):
-        return None
-    disk, _, direction = name.removesuffix(_LATENCY_SUFFIX).rpartition("_")
-    return f"{disk}_iops_{direction}"

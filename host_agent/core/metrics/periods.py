@@ -9,8 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from host_agent.core.metrics.disk_traffic import iops_name_of
-from shared.protocol.requests.metrics import ARCHIVE_ROWS
+from shared.protocol.requests.metrics import ARCHIVE_ROWS, SAMPLED_S, iops_name_of
 
 
 class Span(NamedTuple):
@@ -44,20 +43,25 @@ def completed_periods(last_s: int, now_s: int) -> Iterator[CompletedPeriod]:
             yield CompletedPeriod(step_s, finer_s, end_s)
 
 
-def consolidate(rows: Iterable[Mapping[str, Span]]) -> dict[str, Span]:
-    """Merge rows into one, computing each metric from the rows that contain it.
+def consolidate(rows: Iterable[Mapping[str, Span]], period: CompletedPeriod) -> dict[str, Span]:
+    """Merge the rows of a period into one, computing each metric from the rows that contain it.
 
-    A metric gets the mean of its averages, its lowest minimum and its highest maximum. The mean
-    of a latency is weighted by the number of requests, because idle periods would otherwise hide a
-    slow disk.
+    A metric gets the mean of its averages over time, its lowest minimum and its highest maximum.
+    The mean of a latency is weighted by the number of requests, because idle periods would otherwise
+    hide a slow disk. The result has SAMPLED_S if the rows cover only a part of the period.
     """
     spans: dict[str, list[Span]] = {}
     weights: dict[str, list[float]] = {}
+    total_s = 0.0
     for row in rows:
+        sampled_s = row[SAMPLED_S].average if SAMPLED_S in row else period.from_step_s
+        total_s += sampled_s
         for name, span in row.items():
             spans.setdefault(name, []).append(span)
             iops = row.get(iops_name_of(name) or "")
-            weights.setdefault(name, []).append(1.0 if iops is None else iops.average)
+            weights.setdefault(name, []).append(sampled_s * (1.0 if iops is None else iops.average))
+    spans.pop(SAMPLED_S, None)
+    coverage = {SAMPLED_S: Span(total_s, total_s, total_s)} if total_s < period.step_s else {}
     return {
         name: Span(
             sum(x.average * weight for x, weight in zip(found, weights[name], strict=True))
@@ -66,4 +70,4 @@ def consolidate(rows: Iterable[Mapping[str, Span]]) -> dict[str, Span]:
             max(span.highest for span in found),
         )
         for name, found in spans.items()
-    }
+    } | coverage

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from host_agent.core.metrics.disk_traffic import iops_name_of
+from shared.protocol.requests.metrics import iops_name_of
 
 # Values by the guest's UUID (HOST for the host), and then by metric name.
 MetricValues = Mapping[str, Mapping[str, float]]
@@ -21,11 +21,14 @@ class Reading:
     """The raw values of a host and its guests at time `at_s`.
 
     `counts` are cumulative counters (seconds of CPU time, bytes). `levels` are gauges.
+    `counted_at_s` has the time of each guest's counters, which can be long before `at_s` if other
+    guests stall.
     """
 
     at_s: float
     counts: MetricValues = field(default_factory=dict)
     levels: MetricValues = field(default_factory=dict)
+    counted_at_s: Mapping[str, float] = field(default_factory=dict)
 
 
 def metrics_between(before: Reading | None, now: Reading) -> MetricValues:
@@ -36,10 +39,12 @@ def metrics_between(before: Reading | None, now: Reading) -> MetricValues:
     A latency is the mean duration of the requests in between, or 0 without any, as in XenServer.
     """
     found = {key: dict(levels) for key, levels in now.levels.items()}
-    elapsed_s = 0.0 if before is None else now.at_s - before.at_s
-    if before is None or elapsed_s <= 0:
+    if before is None:
         return found
     for key, counts in now.counts.items():
+        elapsed_s = now.counted_at_s.get(key, now.at_s) - before.counted_at_s.get(key, before.at_s)
+        if elapsed_s <= 0:
+            continue
         rates = _rates(before.counts.get(key, {}), counts, elapsed_s)
         cpus = [rate for name, rate in rates.items() if name.startswith(CPU)]
         if cpus:

@@ -54,6 +54,7 @@ class _GuestStats(NamedTuple):
     domain: dict[str, Any]
     disks: dict[str, DiskStats]
     disk_problem: str = ""
+    read_at_s: float = 0.0
 
 
 class LibvirtMeter:
@@ -102,6 +103,7 @@ class LibvirtMeter:
                 HOST: {**memory, **machine_gauges()},
                 **{uuid: guest_levels(stats.domain, now_s) for uuid, stats in guests.items()},
             },
+            counted_at_s={uuid: stats.read_at_s for uuid, stats in guests.items()},
         )
 
     def _log_disk_problems(self, guests: Mapping[str, _GuestStats]) -> None:
@@ -157,7 +159,7 @@ def _read_domains(connection: Any, unread: list[str]) -> dict[str, _GuestStats]:
     while unread:
         if domain := domains.get(unread[0]):
             for _, stats in connection.domainListGetStats([domain], _STATS_GROUPS, _STATS_FLAGS):
-                found[unread[0]] = _with_disks(domain, stats)
+                found[unread[0]] = _with_disks(domain, stats)._replace(read_at_s=time.monotonic())
         del unread[0]
     return found
 

@@ -142,7 +142,7 @@ class MetricsArchive:
         for _, vm_uuid, data in self._select(finer, period.end_s - period.step_s, period.end_s):
             found.setdefault(vm_uuid, []).append(data)
         for vm_uuid, rows in found.items():
-            spans = consolidate(decode(data, _Spans) for data in rows)
+            spans = consolidate((decode(data, _Spans) for data in rows), period)
             self._connection.execute(_INSERT, (period.step_s, period.end_s, vm_uuid, encode(spans)))
 
     def _prune(self, now_s: int) -> None:

@@ -4,6 +4,7 @@ The size of a metrics response is limited, because an attacker may have stolen t
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, TypeVar
 
@@ -16,10 +17,14 @@ from shared.process.slices import in_slices, run_in_slices
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
+    SAMPLE_INTERVAL_S,
+    SAMPLED_S,
     Column,
+    Consolidation,
     MetricRows,
     ReadMetrics,
     Row,
+    iops_name_of,
 )
 from shared.xenapi.errors import CannotContactHost
 
@@ -93,7 +98,7 @@ class HostQueries:
         """Fetch the metrics of several hosts concurrently, and merge them into one table.
 
         Hosts that cannot be contacted are omitted. The columns that describe a host instead of a VM
-        get the host's UUID as their `vm_uuid`.
+        get the host's UUID as their `vm_uuid`. All requests must be for the same archive.
         """
         queries = list(requests)
         results = await asyncio.gather(
@@ -105,7 +110,61 @@ class HostQueries:
                 parts.append(_with_host_uuid(result, host.uuid))
             elif not isinstance(result, CannotContactHost):
                 raise result
-        return await merge_tables(parts)
+        if len(parts) > 1 and queries[0][1].step_s > SAMPLE_INTERVAL_S:
+            parts.append(await _combine_shared_periods(parts, queries[0][1]))
+        return await merge_tables(parts, omitted=SAMPLED_S)
+
+
+async def _combine_shared_periods(parts: list[MetricRows], request: ReadMetrics) -> MetricRows:
+    """Return the values of the columns that several hosts have, with each period's parts combined."""
+    counts = Counter[Column]()
+    # The values and their weights, by time and column.
+    found: dict[int, dict[Column, list[tuple[float, float]]]] = {}
+    columns: list[Column] = []
+    rows: list[Row] = []
+
+    def combine() -> Iterator[object]:
+        for part in parts:
+            counts.update(part.columns)
+            yield from _steps(10 * len(part.columns))
+        columns.extend(x for x, count in counts.items() if count > 1)
+        for part in parts:
+            indexes = {x: index for index, x in enumerate(part.columns)}
+            shared = [x for x in part.columns if counts[x] > 1]
+            for row in part.rows if shared else ():
+                cells = found.setdefault(row.at_s, {})
+                for column in shared:
+                    if (value := row.values[indexes[column]]) is not None:
+                        weight = _weight(column, row, indexes, step_s=request.step_s)
+                        cells.setdefault(column, []).append((value, weight))
+                yield from _steps(20 * len(shared))
+        for at_s, cells in found.items():
+            values = (_combined(cells.get(x, []), request.consolidation) for x in columns)
+            rows.append(Row(at_s, tuple(values)))
+            yield from _steps(20 * len(columns))
+
+    await run_in_slices(combine(), SLICE_STEPS)
+    return MetricRows(columns=tuple(columns), rows=tuple(rows))
+
+
+def _weight(column: Column, row: Row, indexes: dict[Column, int], *, step_s: int) -> float:
+    """Return the seconds that a value covers, or for a latency its number of requests."""
+
+    def value_of(name: str | None, default: float) -> float:
+        index = indexes.get(Column(column.vm_uuid, name)) if name else None
+        value = None if index is None else row.values[index]
+        return default if value is None else value
+
+    return value_of(SAMPLED_S, step_s) * value_of(iops_name_of(column.name), 1.0)
+
+
+def _combined(weighted: list[tuple[float, float]], consolidation: Consolidation) -> float | None:
+    """Return the combination of several (value, weight) pairs, or None for fewer than two."""
+    if len(weighted) <= 1:
+        return None
+    if consolidation is Consolidation.AVERAGE:
+        return sum(x * weight for x, weight in weighted) / (sum(x for _, x in weighted) or 1.0)
+    return (min if consolidation is Consolidation.MIN else max)(x for x, _ in weighted)
 
 
 def _with_host_uuid(table: MetricRows, host_uuid: str) -> MetricRows:
@@ -114,13 +173,13 @@ def _with_host_uuid(table: MetricRows, host_uuid: str) -> MetricRows:
     return MetricRows(columns=tuple(columns), rows=table.rows)
 
 
-async def merge_tables(parts: list[MetricRows]) -> MetricRows:
+async def merge_tables(parts: list[MetricRows], *, omitted: str | None = None) -> MetricRows:
     """Merge metrics tables into one with all their columns and one row per time.
 
     The rows are sorted oldest first. A missing value is None, and a later table's value wins over
-    an earlier one's. A single table is returned unchanged.
+    an earlier one's. The columns named `omitted` are left out.
     """
-    if len(parts) == 1:
+    if len(parts) == 1 and all(x.name != omitted for x in parts[0].columns):
         return parts[0]
     indexes: dict[Column, int] = {}
     rows: dict[int, list[float | None]] = {}
@@ -129,16 +188,17 @@ async def merge_tables(parts: list[MetricRows]) -> MetricRows:
     def merge() -> Iterator[object]:
         for part in parts:
             for column in part.columns:
-                indexes.setdefault(column, len(indexes))
+                if column.name != omitted:
+                    indexes.setdefault(column, len(indexes))
             yield from _steps(10 * len(part.columns))
         for part in parts:
-            part_indexes = [indexes[column] for column in part.columns]
+            part_indexes = [indexes.get(column) for column in part.columns]
             for row in part.rows:
                 if row.at_s not in rows:
                     rows[row.at_s] = [None] * len(indexes)
                 values = rows[row.at_s]
                 for index, value in zip(part_indexes, row.values, strict=True):
-                    if value is not None:
+                    if value is not None and index is not None:
                         values[index] = value
                 yield from _steps(len(row.values))
         for at_s in sorted(rows):

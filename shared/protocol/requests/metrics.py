@@ -11,6 +11,10 @@ ARCHIVE_ROWS: Final = {5: 120, 60: 120, 3_600: 168, 86_400: 365}
 SAMPLE_INTERVAL_S: Final = min(ARCHIVE_ROWS)
 # Stands for the host itself in place of a VM UUID.
 HOST: Final = ""
+# A column of the rows whose samples do not cover the whole period: the seconds that they cover.
+# It weights the rows of a VM that has run on several hosts, and clients do not receive it.
+SAMPLED_S: Final = "sampled_s"
+LATENCY_SUFFIX: Final = "_latency"
 # The number of addresses at which a host probes a guest's port.
 ADDRESSES_MAX: Final = 8
 
@@ -90,3 +94,11 @@ class MetricRows(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True
     columns: tuple[Column, ...] = ()
     rows: tuple[Row, ...] = ()
     has_more: bool = False
+
+
+def iops_name_of(name: str) -> str | None:
+    """Return the name of the IOPS metric that belongs to a latency; None for any other metric."""
+    if not name.endswith(LATENCY_SUFFIX):
+        return None
+    disk, _, direction = name.removesuffix(LATENCY_SUFFIX).rpartition("_")
+    return f"{disk}_iops_{direction}"

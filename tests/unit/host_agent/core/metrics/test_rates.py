@@ -4,7 +4,7 @@ import pytest
 
 from host_agent.core.metrics.disk_traffic import Traffic, traffic_counts
 from host_agent.core.metrics.domain_stats import DiskStats, disk_stats, guest_counts, guest_levels
-from host_agent.core.metrics.periods import Span, consolidate
+from host_agent.core.metrics.periods import CompletedPeriod, Span, consolidate
 from host_agent.core.metrics.proc import cpu_counts, disk_counts, interface_counts
 from host_agent.core.metrics.rates import Reading, metrics_between
 from host_agent.core.metrics.simulated import load_of
@@ -43,12 +43,14 @@ def test_idle_periods_do_not_lower_an_average_latency() -> None:
         values = {"vbd_xvda_iops_read": iops, "vbd_xvda_read_latency": latency}
         return {name: Span(value, value, value) for name, value in values.items()}
 
-    found = consolidate([row(0, 0), row(0, 0), row(30, 1_000), row(10, 5_000)])
+    found = consolidate(
+        [row(0, 0), row(0, 0), row(30, 1_000), row(10, 5_000)], CompletedPeriod(20, 5, 20)
+    )
     assert (found["vbd_xvda_iops_read"].average, found["vbd_xvda_read_latency"].average) == (
         10,
         2_000,
     )
-    assert consolidate([row(0, 0)]) == row(0, 0)
+    assert consolidate([row(0, 0)], CompletedPeriod(5, 5, 5)) == row(0, 0)
 
 
 def test_libvirts_statistics_have_xenservers_names_and_units() -> None:

@@ -3,11 +3,13 @@
 import threading
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import libvirt
 import pytest
 from structlog.testing import capture_logs
 
+from host_agent.core.metrics.rates import metrics_between
 from host_agent.shell.libvirt import meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
@@ -96,3 +98,28 @@ async def test_a_failure_of_the_disk_statistics_is_logged_once_and_keeps_the_oth
     assert [(x["event"], x["why"]) for x in lines] == [
         ("metrics.disks_omitted", "the response is too large")
     ]
+
+
+async def test_the_rates_of_a_guest_ignore_the_wait_for_other_guests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The guest sends one byte per second, and the second reading ends ten seconds after its own."""
+    now_s, delays_s = 0.0, [10.0, 0.0]
+
+    def wait_for_others(*_: object) -> None:
+        nonlocal now_s
+        now_s += delays_s.pop()
+
+    monkeypatch.setattr(meter, "time", Mock(monotonic=lambda: now_s, time=float))
+    monkeypatch.setattr(meter, "loop_time", lambda: now_s)
+    monkeypatch.setattr(meter, "guest_counts", lambda stats, _disks: {"sent": stats["sent"]})
+    monkeypatch.setattr(meter.LibvirtMeter, "_log_disk_problems", wait_for_others)
+    monkeypatch.setattr(
+        FaultyConnection, "domainListGetStats", lambda _, x, *_flags: [(x[0], {"sent": now_s})]
+    )
+    async with opened(hypervisor := FaultyHypervisor(lambda: None)):
+        metrics = meter.LibvirtMeter(hypervisor)
+        before = await metrics.read()
+        now_s += 5.0
+        found = metrics_between(before, await metrics.read())
+    assert {values["sent"] for uuid, values in found.items() if uuid != HOST} == {1.0}

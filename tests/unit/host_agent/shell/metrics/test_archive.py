@@ -10,7 +10,14 @@ import pytest
 
 from host_agent.shell.metrics import archive
 from host_agent.shell.metrics.archive import MetricsArchive
-from shared.protocol.requests.metrics import ARCHIVE_ROWS, Column, Consolidation, ReadMetrics, Row
+from shared.protocol.requests.metrics import (
+    ARCHIVE_ROWS,
+    SAMPLED_S,
+    Column,
+    Consolidation,
+    ReadMetrics,
+    Row,
+)
 
 DAY_S = 86_400
 BEGIN_S = 20_000 * DAY_S
@@ -38,10 +45,10 @@ def test_samples_become_averages_lows_and_highs_across_a_restart(tmp_path: Path)
             for step_s in (3_600, DAY_S):
                 asked = ReadMetrics(step_s=step_s, consolidation=consolidation)
                 found = measurements.read(asked)
-                assert found.columns == (CPU,)
+                assert found.columns == (CPU, Column("vm", SAMPLED_S))
                 (row,) = found.rows
                 assert row.at_s == BEGIN_S + step_s
-                assert row.values == pytest.approx((value,))
+                assert row.values == pytest.approx((value, 10))
 
 
 def test_a_month_of_daily_averages_survives_a_restart_on_each_day(tmp_path: Path) -> None:
@@ -49,7 +56,7 @@ def test_a_month_of_daily_averages_survives_a_restart_on_each_day(tmp_path: Path
         with kept(tmp_path) as measurements:
             measurements.add(BEGIN_S + day * DAY_S + 5, {"vm": {"cpu0": day}})
             rows = measurements.read(ReadMetrics(step_s=DAY_S)).rows
-        assert [row.values for row in rows] == [(past,) for past in range(day)]
+        assert [row.values for row in rows] == [(past, 5) for past in range(day)]
 
 
 def test_each_archive_keeps_its_rows_and_no_more(tmp_path: Path) -> None:
