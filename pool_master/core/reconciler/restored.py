@@ -34,13 +34,17 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.interrupted_transfers import ABANDONED_TERM, METHODS_WITH_CLEANUP
+from pool_master.core.vm.interrupted_transfers import (
+    ABANDONED_TERM,
+    METHODS_WITH_CLEANUP,
+    incomplete_objects,
+)
 from shared.alerts import catalog
 from shared.limits.names import is_image_name
 from shared.protocol.messages import DomainObservation, DomainState, HostInventory, ReportBody
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.errors import TaskCancelled
-from shared.xenapi.refs import NULL_VM, HostRef
+from shared.xenapi.refs import NULL_VM, HostRef, VdiRef, VmRef
 
 
 def decide_pool_restore(
@@ -55,7 +59,8 @@ def decide_pool_restore(
 
     All hosts become unconfirmed, and all unfinished tasks fail as cancelled. An unfinished adoption
     is undone. All disks become unverified. The objects of unfinished imports, moves and replicas are
-    kept, because these may have been completed, and their disks may be in use.
+    kept, because these may have been completed, and their disks may be in use. An unfinished
+    installation counts as made after the backup: its VM is unknown, and its disks are found disks.
 
     The original pool may still run, so this pool owns VM backups under the new ID `backup_owner`.
     The arguments are the fields of `PoolRestored`.
@@ -89,6 +94,10 @@ def decide_pool_restore(
             abandoned += vm.replication.new_disks
             events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.rewound()))
     unattached = tuple(ref for ref in abandoned if not vbds_of_vdi(pool, ref))
+    incomplete = [x for task in pool.tasks.values() for x in incomplete_objects(pool, task)]
+    # Unlike VM.destroy, this deletes nothing on a host, where the completed VM may run.
+    events += [ev.VmDestroyed.of(pool.vms[VmRef(x)]) for x in incomplete if x in pool.vms]
+    unattached += tuple(VdiRef(x) for x in incomplete if x in pool.vdis)
     access_alert = access_rollback_alert(pool, is_rewound=bool(term_min))
     return [*events, DiskRecordsOutdated(abandoned=unattached), access_alert]
 

@@ -167,6 +167,14 @@ def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
     return []
 
 
+def incomplete_objects(pool: Pool, task: Task) -> list[str]:
+    """Return the references that an unfinished installation has recorded, unless they are in use."""
+    if task.is_finished or task.method != INSTALLATION_METHOD:
+        return []
+    in_use = set(_objects_in_use(pool, set(_created_refs(task))))
+    return [ref for ref in _created_refs(task) if ref not in in_use]
+
+
 def _created_refs(task: Task) -> tuple[str, ...]:
     return task.parameters[1:]
 

@@ -23,7 +23,11 @@ from pool_master.core.state.sr_generation import SrRollback
 from pool_master.core.state.storage import NewDisk
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
-from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, decide_transfer_cleanup
+from pool_master.core.vm.interrupted_transfers import (
+    INSTALLATION_METHOD,
+    TRANSFER_METHOD,
+    decide_transfer_cleanup,
+)
 from shared.protocol.codec import EPOCH
 from shared.protocol.sr_marks import MarkKind, departure_mark, image_mark
 from shared.protocol.storage import DiskObservation
@@ -479,6 +483,29 @@ def test_an_import_that_was_in_progress_at_the_backup_is_not_removed() -> None:
     pool = RewoundPool(begun).back_up().restore()
     run_until_stable(pool.example, decide_transfer_cleanup)
     assert_is_current(pool)
+
+
+@pytest.mark.parametrize("runs", [True, False])
+def test_an_installation_during_the_backup_counts_as_made_after_it(*, runs: bool) -> None:
+    begun = ev.TaskCreated(
+        task=task(99),
+        uuid="u",
+        name_label="VM.install",
+        method=INSTALLATION_METHOD,
+        parameters=(1, VM, VDI),
+    )
+    pool = RewoundPool(begun).back_up()
+    (pool.start() if runs else pool).restore()
+    run_until_stable(pool.example, decide_transfer_cleanup)
+
+    state = pool.example.pool
+    assert VM not in state.vms
+    assert not state.stale_domains
+    assert is_found(state.vdis[VDI])
+    if runs:
+        assert "vmpool host adopt host-1 --vm" in pool.report("decision")[0]
+    else:
+        assert len(pool.report("leftover")) == 1
 
 
 def replicated(sr: SrRef = LOCAL_SR) -> tuple[RewoundPool, VmRef]:
