@@ -21,7 +21,8 @@ from shared.process.threads import PartitionedThreads
 from shared.protocol.messages import HostDependencies
 from shared.protocol.storage import StorageConfig
 
-ARRAY_INTERVAL_ROUNDS: Final = round(60 / ROUND_INTERVAL_S)
+# The check of a healthy array reads one of the kernel's variables.
+ARRAY_INTERVAL_ROUNDS: Final = round(10 / ROUND_INTERVAL_S)
 # On some disks, each query restarts the time after which they sleep.
 SMART_INTERVAL_ROUNDS: Final = round(3_600 / ROUND_INTERVAL_S)
 # A device in the output of `zpool status -LP`. One that is gone has only its former path.
