@@ -15,7 +15,7 @@ the settings that were dropped or adjusted.
   its lock, and only a pool-operator could connect it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Annotated, Final
 
@@ -50,10 +50,11 @@ from pool_master.core.rules.copying.seed_disks import require_seed_checks
 from pool_master.core.rules.lookup import network_of
 from pool_master.core.rules.managed_state import assert_pool_operator, owning_job, set_state
 from pool_master.core.rules.networks.address_conflicts import static_addresses
+from pool_master.core.rules.networks.adopted_nics import follow_macs
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.network_mapping import counterpart
 from pool_master.core.rules.networks.security_groups import derived_vif
-from pool_master.core.rules.networks.vifs import is_mac_in_use
+from pool_master.core.rules.networks.vifs import is_mac_in_use, vifs_of
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import (
@@ -197,6 +198,7 @@ def import_record(
             notes.append(f"VIF {vif.device} has a new MAC address, because {vif.MAC} is in use.")
         device_context = replace(context, command_id=f"{context.command_id}/VIF/{vif.device}")
         notes += _add_vif(draft, device_context, with_changes(vif, MAC=mac), networks, mode)
+    draft.add(*_follow_new_macs(draft.pool, created.vm, VIFs))
     draft.add(*record_existing_vm(draft.pool, draft.pool.vms[created.vm], args.last_boot_CPU_flags))
     if args.power_state is PowerState.SUSPENDED:
         draft.add(memory_lost_alert(created))
@@ -367,6 +369,12 @@ def _fits_failover_plan(pool: Pool, settings: VmConfig, context: Context) -> boo
     except HaOperationWouldBreakFailoverPlan:
         return False
     return True
+
+
+def _follow_new_macs(pool: Pool, vm: VmRef, originals: Iterable[VifConfig]) -> list[ev.Event]:
+    macs = {x.config.device: x.config.MAC for x in vifs_of(pool, vm)}
+    new_macs = {x.MAC: macs[x.device] for x in originals if x.MAC and x.device in macs}
+    return follow_macs(vm, pool.vms[vm].config.platform, new_macs=new_macs)
 
 
 def _add_vif(

@@ -39,6 +39,7 @@ from pool_master.core.rules.copying.seed_disks import unread_seeds
 from pool_master.core.rules.hardware.hardware_version import clone_platform
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import inherited_job
+from pool_master.core.rules.networks.adopted_nics import follow_macs
 from pool_master.core.rules.networks.security_groups import derived_vif
 from pool_master.core.rules.networks.vifs import copies_of_vifs
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
@@ -331,9 +332,12 @@ def _clone_events(
             allowed = with_changes(allowed, other_config=marks)
         vbds.append(with_changes(vbd, config=allowed))
         adjustments += label_with_device(f"drive {allowed.userdevice}", dropped)
+    vifs = copies_of_vifs(configs, created.vm, config.other_config["mac_seed"], identity)
+    new_macs = {old.MAC: new.config.MAC for old, new in zip(configs, vifs, strict=True)}
     return [
         created,
-        *copies_of_vifs(configs, created.vm, config.other_config["mac_seed"], identity),
+        *vifs,
+        *follow_macs(created.vm, config.platform, new_macs=new_macs),
         *vbds,
         *report_adjustments(created.uuid, config.name_label, adjustments, identity),
     ]
