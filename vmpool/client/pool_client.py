@@ -91,6 +91,10 @@ class PoolClient:
         session = self._session
         return "" if session is None else str(session.handle)
 
+    def extends_leader_wait(self, _overdue_s: float, /) -> bool:
+        """Return whether a wait for the leader continues this long after LEADER_WAIT_TIMEOUT_S."""
+        return False
+
     def login(self) -> None:
         """Log in at the first server that responds, following its redirect to the leader.
 
@@ -156,7 +160,8 @@ class PoolClient:
                 is_final = self._target.is_fixed or not is_leader_unavailable(error)
                 if is_final:
                     raise
-                if time.monotonic() > deadline:
+                overdue_s = time.monotonic() - deadline
+                if overdue_s > 0 and not self.extends_leader_wait(overdue_s):
                     self.repeats_reads = False  # A cleanup must not wait again.
                     raise
             self.disconnect()

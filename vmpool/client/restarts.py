@@ -6,7 +6,7 @@ from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tables import read_tables
 
-# The errors that mean that the list is not available: the user has a scoped role, or the session
+# The errors that mean that the list is not available: a scoped role may not read it, or the session
 # shows a past state.
 _UNAVAILABLE: Final = ("RBAC_PERMISSION_DENIED", "OPERATION_NOT_ALLOWED")
 LINES_MAX: Final = 20

@@ -157,7 +157,8 @@ def _next_task_events(client: PoolClient, task: str, token: str, meter: Meter) -
             if not is_leader_unavailable(error):
                 raise
             unavailable_since = unavailable_since or time.monotonic()
-            if time.monotonic() - unavailable_since > LEADER_WAIT_TIMEOUT_S:
+            overdue_s = time.monotonic() - unavailable_since - LEADER_WAIT_TIMEOUT_S
+            if overdue_s > 0 and not client.extends_leader_wait(overdue_s):
                 raise
             meter(0.0, "waiting for the leader, which is unreachable")
             client.disconnect()

@@ -54,7 +54,8 @@ def apply_change(session: Session, resource: Resource, state: State, plan: State
     if not state:
         plan = plan | {"pool": pool_uuid(session)}
         try:
-            resource.create(session, plan)
+            with session.outlasting_outages():
+                resource.create(session, plan)
         finally:
             if isinstance(plan["id"], str):
                 state |= fill_unknown(plan, {})
@@ -66,7 +67,8 @@ def apply_change(session: Session, resource: Resource, state: State, plan: State
         return
     elif ref := _locate(session, resource, state):
         try:
-            resource.update(session, ref, state, plan)
+            with session.outlasting_outages():
+                resource.update(session, ref, state, plan)
         except ClientError:
             with suppress(ClientError):
                 state |= resource.read(session, ref, state)
@@ -100,9 +102,13 @@ def _locate(session: Session, resource: Resource, state: State) -> str:
             "correct the server's address. If the object has moved there, remove it from the state "
             "with `tofu state rm`, and import it"
         )
-    # Every user sees all networks and the current catalog images.
-    may_be_hidden = resource.class_name == "VM" and not state.get("catalog")
-    if not ref and may_be_hidden and not session.sees_all_vms():
+    # Every user sees all networks, but of a catalog image only the current template.
+    if not ref and resource.class_name == "VM" and not session.sees_all_vms():
+        if state.get("catalog"):
+            raise OperationError(
+                f"{name} has been deleted, or replaced by a newer download, which hides it from this "
+                "user. To use the current image, remove it from the state with `tofu state rm`"
+            )
         raise OperationError(
             f"{name} has been deleted, or has left the scope of this user: ask a pool-admin. If it "
             "has been deleted, remove it from the state with `tofu state rm`"

@@ -5,7 +5,8 @@ repeated request return the first task.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from threading import Event
 from typing import Any, Final
@@ -22,6 +23,9 @@ from vmpool.client.tasks import run_task
 RESPONSE_TIMEOUT_S: Final = 60.0
 # Long enough for an election, but a wrong address is reported soon.
 FIRST_LOGIN_TIMEOUT_S: Final = 15.0
+# How much longer a change of a resource waits for an unavailable pool. A finished task expires after
+# 65 minutes, and a repeated request would then be executed again.
+OUTAGE_GRACE_PERIOD_S: Final = 3_000.0
 _REPEATABLE_PREFIXES: Final = ("get_", "ha_get_", "assert_", "set_", "remove_")
 # A surplus task is harmless, and expires. A key that is added twice is no error.
 _REPEATABLE_METHODS: Final = ("task.create", "task.add_to_other_config", "VM.add_to_other_config")
@@ -42,6 +46,25 @@ class Session(PoolClient):
         self.interrupted = interrupted
         self.progress = BackgroundProgress()
         self.warnings: list[str] = []
+        self._is_changing = False
+
+    @contextmanager
+    def outlasting_outages(self) -> Iterator[None]:
+        """Wait for an unavailable pool in the block, until Ctrl-C or OUTAGE_GRACE_PERIOD_S.
+
+        The pool may complete a request without its client. Only its result lets the state record
+        the new objects.
+        """
+        self._is_changing = True
+        try:
+            yield
+        finally:
+            self._is_changing = False
+
+    def extends_leader_wait(self, overdue_s: float) -> bool:
+        """Return whether `outlasting_outages` is in effect. A cleanup does not wait again."""
+        self._is_changing &= overdue_s < OUTAGE_GRACE_PERIOD_S
+        return self._is_changing and not self.interrupted.is_set()
 
     def connect(self) -> None:
         """Log in for the first time."""
@@ -98,7 +121,9 @@ class Session(PoolClient):
                 return attempt()
             except ClientError as error:
                 deadline = deadline or time.monotonic() + (timeout_s or LEADER_WAIT_TIMEOUT_S)
-                if not is_leader_unavailable(error) or time.monotonic() > deadline:
+                overdue_s = time.monotonic() - deadline
+                is_overdue = overdue_s > 0 and not self.extends_leader_wait(overdue_s)
+                if not is_leader_unavailable(error) or is_overdue:
                     raise
             self.disconnect()
             time.sleep(LEADER_RETRY_DELAY_S)

@@ -105,6 +105,54 @@ def test_a_repeated_confirmation_of_an_upload_is_not_an_error(stage: Stage) -> N
     stage.admin.call("task.destroy", task)
 
 
+class CutOffSession(Session):
+    """Loses the responses to several requests in a row, beginning with the first one of `method`."""
+
+    method, losses_left, _is_cut_off = "", 20, False
+
+    def _request(self, method: str, parameters: Iterable[Any], key: str) -> Any:
+        result = super()._request(method, parameters, key)
+        self._is_cut_off |= method == self.method
+        if self._is_cut_off and self.losses_left:
+            self.losses_left -= 1
+            raise NoResponse("lost")
+        return result
+
+    def disconnect(self) -> None:
+        """Keep the session, because logins are slow."""
+
+
+@pytest.mark.parametrize("method", ["Async.VM.install", "event.from", "VM.get_VBDs"])
+def test_a_creation_outlasts_a_long_outage(
+    stage: Stage, vm: Managed, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("provider.session", "client.pool_client", "client.tasks", "client.retry"):
+        for name in ("LEADER_RETRY_DELAY_S", "LEADER_WAIT_TIMEOUT_S"):
+            monkeypatch.setattr(f"vmpool.{module}.{name}", 0)
+    plan, session = vm.plan(), CutOffSession(stage.admin.target, Event())
+    session.method = method
+    try:
+        lifecycle.apply_change(session, vm.resource, vm.state, plan)
+    finally:
+        session.logout()
+    assert not session.losses_left
+    vm.assert_empty_plan()
+
+
+def test_a_refreshed_image_does_not_count_as_deleted_for_a_scoped_token(stage: Stage) -> None:
+    with stage.token_session("--role", "vm-admin", "--scope", "tag:team") as session:
+        image = Managed(session, "image", catalog="debian-13").apply()
+        old = image.id
+        stage.publish("debian-13", "3M")
+        new = stage.cli("image", "download", "debian-13", "--refresh")
+        try:
+            with pytest.raises(OperationError, match="replaced by a newer download"):
+                image.plan()
+        finally:
+            for template in (old, new):
+                stage.cli("vm", "destroy", template, "--disks", "--yes")
+
+
 def test_a_vm_is_never_adopted_or_deleted_by_its_name(stage: Stage, vm: Managed) -> None:
     other = Managed(stage.admin, "vm", **vm.apply().config).apply()
     assert other.id != vm.id

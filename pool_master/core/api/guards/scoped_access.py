@@ -41,7 +41,8 @@ _SCOPED_METHODS: Final = {
     "event": """from get_tables get_log search_log get_task_titles inject register unregister next
         get_current_id""",
     "pool": """ha_get_forecast get_masters get_fault_tolerance has_extension get_license_state
-        get_guest_secureboot_readiness get_free_memory apply_changes get_next_runs""",
+        get_guest_secureboot_readiness get_free_memory apply_changes get_next_runs
+        ha_get_pending_restarts""",
     "host": """compute_free_memory compute_memory_overhead get_management_interface
         get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",

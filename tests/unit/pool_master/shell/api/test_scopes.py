@@ -7,8 +7,12 @@ from typing import Any, Final
 import msgspec
 import pytest
 
+from pool_master.core.log.events import Event
+from pool_master.core.log.ha_events import VmRestartScheduled
 from pool_master.core.rules.access.rights import effective_scoped_grants
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.subject import Grant
+from pool_master.shell.log.writer import Proposal
 from shared.forecast.summary import (
     CaseSummary,
     ForecastReport,
@@ -18,9 +22,10 @@ from shared.forecast.summary import (
 )
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import Role
-from shared.xenapi.refs import NULL, role_ref
+from shared.xenapi.refs import NULL, VmRef, role_ref
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
+from tests.support.facts import ALICE
 from tests.support.scopes import WEB, Teams, User, two_teams
 from vmpool.simulator.clients.client import NEW_VM, Refused
 
@@ -314,6 +319,20 @@ def test_the_daily_forecast_shows_only_the_vms_in_the_scope(teams: Teams) -> Non
     assert teams.pool.call("pool.ha_get_forecast").keys() == {pool, teams.web, teams.db}
     assert anna.call("pool.ha_get_forecast").keys() == {pool, teams.web}
     assert anna.refusal("pool.ha_request_forecast")[0] == DENIED
+
+
+def test_the_pending_restarts_are_those_of_the_vms_in_the_scope(teams: Teams) -> None:
+    anna, services = teams.user("anna", Role.VM_OPERATOR, WEB), teams.api.leader.services
+    assert services is not None
+    events: list[Event] = [
+        VmRestartScheduled(
+            vm=VmRef(vm), cause=RestartCause.CRASH, not_before_us=2**52, is_unconditional=True
+        )
+        for vm in (teams.web, teams.db)
+    ]
+    teams.pool.run(services.writer.submit(Proposal(lambda _: events, ALICE, "crashes", "test")))
+    assert teams.pool.call("pool.ha_get_pending_restarts").keys() == {teams.web, teams.db}
+    assert anna.call("pool.ha_get_pending_restarts").keys() == {teams.web}
 
 
 def test_a_vm_admin_changes_the_mac_addresses_of_own_vms_only(teams: Teams) -> None:
