@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 from typing import Any, Final, cast
-from uuid import UUID
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -26,7 +25,6 @@ class Follower:
 
     def __init__(self, user: User) -> None:
         self.user, self.token = user, ""
-        self.deleted: list[str] = []
         self.known: dict[str, dict[str, Any]] = {name.lower(): {} for name in TABLE_OF_CLASS}
 
     def look(self) -> None:
@@ -39,18 +37,9 @@ class Follower:
             if event["operation"] != "del":
                 table[event["ref"]] = event["snapshot"]
         self.token = batch["token"]
-        self._unmask_deleted_results()
         for name in TABLE_OF_CLASS:
             assert self.known[name.lower()] == self.user.call(f"{name}.get_all_records"), name
             assert batch["valid_ref_counts"][name.lower()] == len(self.known[name.lower()])
-
-    def _unmask_deleted_results(self) -> None:
-        """Accept that a hidden VM's deletion unmasks it in task results, without an event."""
-        for ref, task in self.user.call("task.get_all_records").items():
-            known = self.known["task"].get(ref, {})
-            for vm in self.deleted:
-                if known.get("result") == task["result"].replace(vm, f"OpaqueRef:{UUID(int=0)}"):
-                    self.known["task"][ref] = {**known, "result": task["result"]}
 
 
 def calls_of(teams: Teams, step: str, vm: str, group: str) -> tuple[Any, ...]:
@@ -100,8 +89,17 @@ def test_events_add_up_to_what_the_user_sees(steps: list[tuple[str, int]]) -> No
                 cast("Any", teams.api._shell_calls)._events._visibility._entries.clear()
             elif vms:
                 with suppress(Refused):
-                    call(*calls_of(teams, step, vm := vms[number % len(vms)], group))
-                    follower.deleted += [vm] if step == "destroy" else []
+                    call(*calls_of(teams, step, vms[number % len(vms)], group))
+        follower.look()
+
+
+def test_the_deletion_of_a_hidden_vm_is_reported_for_the_alert_that_names_it() -> None:
+    with two_teams() as teams:
+        call, follower = teams.pool.call, Follower(teams.user("anna", Role.READ_ONLY, WEB))
+        hidden = call("VM.get_uuid", teams.db)
+        call("message.create", "NOTE", "3", "VM", call("VM.get_uuid", teams.web), hidden)
+        follower.look()
+        call("VM.destroy", teams.db)
         follower.look()
 
 

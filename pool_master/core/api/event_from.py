@@ -137,7 +137,7 @@ def changes_since(pool: Pool, subscription: Subscription, since: int) -> list[Ch
     changes = _updates(_changed_stamps(pool, subscription, since), subscription, since)
     changes.reverse()
     changes.sort(key=lambda change: (change.operation is EventOperation.MOD, change.sequence))
-    return changes + _deletions(pool, _tombstones_since(pool, since), subscription, since)
+    return changes + _deletions(pool, tombstones_since(pool, since), subscription, since)
 
 
 def is_recent(pool: Pool, subscription: Subscription, since: int) -> bool:
@@ -166,7 +166,7 @@ def change_batches(pool: Pool, subscription: Subscription, since: int) -> Iterat
     if since > pool.sequence:
         since = -1
     # Copied now, because later deletions displace the oldest ones.
-    tombstones = _tombstones_since(pool, since)
+    tombstones = tombstones_since(pool, since)
     return chain(
         _scan_tables(pool, subscription, since),
         (_deletions(pool, x, subscription, since) for x in batches(tombstones, CANDIDATES_MAX)),
@@ -229,7 +229,7 @@ def _stamps_since(pool: Pool, since: int) -> Iterator[tuple[str, Stamp]]:
     return takewhile(lambda item: item[1].changed > since, reversed(pool.stamps.items()))
 
 
-def _tombstones_since(pool: Pool, since: int) -> list[Tombstone]:
+def tombstones_since(pool: Pool, since: int) -> list[Tombstone]:
     """Return the tombstones after `since`, oldest first, including those that follow a view."""
     if since < 0:
         return []

@@ -1,7 +1,8 @@
 """Tracks the objects that a scoped user can see, for event.from (I10, I32).
 
 An object that becomes visible is reported as added, and an object that becomes hidden as deleted.
-The visible objects that refer to it are then reported as modified.
+The visible objects that refer to it are then reported as modified. So are the tasks and alerts
+that name a hidden object when it is deleted, because only the IDs of existing objects are masked.
 """
 
 import hashlib
@@ -15,8 +16,9 @@ from pool_master.core.api.event_from import (
     Change,
     Subscription,
     change_batches,
+    tombstones_since,
 )
-from pool_master.core.rules.access.rights import Rights, ids_in
+from pool_master.core.rules.access.rights import Rights, find_object, ids_in
 from pool_master.core.schema.streaming import RECORDS_PER_PART, Steps, batches, record_cost
 from pool_master.core.state.pool import TOMBSTONES_MAX, Pool
 from pool_master.core.state.subject import Grant
@@ -27,6 +29,8 @@ _EVERYTHING: Final = Subscription(True, frozenset(), frozenset())
 _SCOPE_CLASSES: Final = ("VM", "VDI")
 # Objects of these classes refer to a VM, and remain when it is deleted.
 _CLASSES_OUTLIVING_VMS: Final = ("message", "VM_backup", "task")
+# Objects of these classes name other objects in texts, which a deletion does not change.
+_CLASSES_WITH_TEXTS: Final = ("message", "task")
 _ROLES_PER_STEP: Final = 500
 # More differences than this are not applied one by one.
 _DIFFERENCES_MAX: Final = 10_000
@@ -155,10 +159,41 @@ def visible_changes(
             if record_cost(new[ref]) > 1:
                 yield []
         yield [Change(now.sequence, new[x], EventOperation.MOD, x) for x in found if x in referrers]
+    for refs in _unmasked_records(pool, subscription, before, now):
+        found = [x for x in refs if x not in referrers]
+        referrers.update(found)
+        yield [Change(now.sequence, new[x], EventOperation.MOD, x) for x in found]
     for changes in change_batches(pool, subscription, before.sequence) if old else ():
         kept = (x for x in changes if x.ref in old and x.ref in new and x.ref not in referrers)
         yield [Change(x.sequence, new[x.ref], EventOperation.MOD, x.ref) for x in kept]
     yield from map(subscribed, only_in(old, new, EventOperation.DEL))
+
+
+def _unmasked_records(
+    pool: Pool, subscription: Subscription, before: VisibleObjects, now: VisibleObjects
+) -> Iterator[list[str]]:
+    """Yield batches of the visible tasks and alerts that may name a hidden, newly deleted object.
+
+    A tombstone has no UUID. After the deletion of a VM or disk, any ID without an object counts.
+    """
+    deleted, has_lost_uuids = set[str](), False
+    for gone in batches(tombstones_since(pool, before.sequence), CANDIDATES_MAX):
+        existed = (x for x in gone if x.created <= before.sequence and x.destroyed <= now.sequence)
+        hidden = [x for x in existed if x.ref not in before.classes]
+        deleted.update(ids_in([x.ref for x in hidden]))
+        has_lost_uuids |= any(x.object_class in _SCOPE_CLASSES for x in hidden)
+        yield []
+
+    def is_unmasked(ref: str, name: str) -> bool:
+        if not (ref in before.classes and ref in now.classes and subscription.covers(name, ref)):
+            return False
+        ids = ids_in(repr(RECORD_BUILDERS[name](pool, pool.tables[name][ref])))
+        return any(x in deleted or (has_lost_uuids and not find_object(pool, x)) for x in ids)
+
+    for objects in batches(
+        _objects_of(pool, _CLASSES_WITH_TEXTS if deleted else ()), RECORDS_PER_PART
+    ):
+        yield [ref for ref, name in objects if is_unmasked(ref, name)]
 
 
 def _ids_of_existing(pool: Pool, changes: list[Change], sequence: int) -> Iterator[str]:
