@@ -77,6 +77,15 @@ def test_no_two_vms_have_one_mac_address_however_often_one_is_restored() -> None
     assert "new MAC addresses" in said(example)
 
 
+def test_an_adopted_nic_keeps_its_hardware_under_its_new_mac_address() -> None:
+    nic = f'<interface type="bridge"><mac address="{MAC}" /><model type="e1000" /></interface>'
+    example = a_vm(platform={"hardware-xml": f"<domain><devices>{nic}</devices></domain>"})
+    example.when_called(*Kept(example).back("import")).then_apply()
+    (mac,) = macs_of(example, copy := made_by(example, 1))
+    assert mac != MAC
+    assert f'<mac address="{mac}" />' in copy["platform"]["hardware-xml"]
+
+
 def test_a_destroyed_vm_is_restored_with_its_identity_only_once() -> None:
     example = a_vm(ha_restart_priority="restart")
     kept = Kept(example)
