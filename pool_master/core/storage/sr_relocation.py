@@ -108,8 +108,7 @@ def relocate(
     The call changes the `device_config` of all PBDs (docs/design/storage.md#relocation). A CHAP
     password or Ceph key must be given again. Pending plugs, unplugs and scans of a directory are
     cancelled, and the hosts plug the SR after the task has ended. The types `lvm` and `lvmohba` are
-    SR_OPERATION_NOT_SUPPORTED. The refusals above are OPERATION_NOT_ALLOWED, and so is a live host
-    with an older agent.
+    SR_OPERATION_NOT_SUPPORTED. The refusals above are OPERATION_NOT_ALLOWED.
     """
     configs = new_device_configs(pool, sr, device_config)
     pbds = [pbd for ref in configs for pbd in pbds_of(pool, ref)]
