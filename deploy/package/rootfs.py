@@ -98,15 +98,13 @@ def mount_overlay(root: Path, layers: list[Path], changes: Path, work: Path) -> 
     run("mount", "-t", "overlay", "overlay", "-o", options, str(root))
 
 
-def run(*argv: str) -> str:
+def run(*argv: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
     """Run a command, and return its standard output.
 
     Raises:
         LabFailed: the command exited with a non-zero status.
     """
-    done = subprocess.run(
-        argv, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT_S
-    )
+    done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=timeout_s)
     if done.returncode:
         raise LabFailed(f"{' '.join(argv)}: {done.stdout[-2000:]}{done.stderr[-2000:]}")
     return done.stdout

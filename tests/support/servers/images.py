@@ -45,6 +45,7 @@ EMULATOR_BUILD_PACKAGES: Final = (
     *("gcc", "libc6-dev", "dpkg-dev", "meson", "ninja-build", "pkgconf", "python3-venv"),
     *("libglib2.0-dev", "zlib1g-dev"),
 )
+ZFS_SCRIPT: Final = Path(__file__).with_name("build-zfs.sh")
 CEPH_PACKAGE: Final = "ceph-common"
 # The related packages that are not requested for the image. Other packages depend on fuse3, and only
 # the test of Ceph adds Ceph's tools.
@@ -54,6 +55,8 @@ PACKAGE_INPUTS: Final = (
     *("pyproject.toml", "requirements", "deploy/systemd", "deploy/lab/guest*"),
     *("deploy/package/build.sh", "deploy/package/p*", "deploy/dependencies/python.json"),
 )
+# The emulator and the ZFS module each take a quarter of an hour on two busy cores.
+BUILD_TIMEOUT_S: Final = 3_600.0
 DISK_SIZE: Final = "30G"
 # NFS clients renew their lease too late if their clock is slow, but any request also renews it.
 NFS_KEEPALIVE: Final = """\
@@ -133,6 +136,21 @@ def ceph_archive(release: str) -> bytes:
     layer = package_layer(release, (CEPH_PACKAGE,), over=server_layers(release)[:-1])
     files = ("usr/bin/ceph", "usr/bin/rbd", "usr/lib")
     return subprocess.check_output(("tar", "-c", "-C", str(layer), *files))
+
+
+def zfs_archive(release: str) -> bytes:
+    """Return a tar archive of Debian's ZFS module for a server's kernel, with its tools and units."""
+    layers = server_layers(release)
+    (kernel,) = {x.name for layer in layers for x in layer.glob("usr/lib/modules/*")}
+    recipe = _digest(repr(layers).encode() + ZFS_SCRIPT.read_bytes())
+    with _cached(f"zfs-{release}", recipe) as (directory, draft):
+        if draft:
+            tools = package_layer(release, ("dkms", f"linux-headers-{kernel}"), over=layers[:-1])
+            with temporary_overlay([tools, *layers]) as root:
+                shutil.copy(ZFS_SCRIPT, root / "root")
+                run_in(root, "env", "--chdir=/root", f"./{ZFS_SCRIPT.name}", kernel)
+                shutil.copy(root / "root/zfs.tar", draft)
+    return (directory / "zfs.tar").read_bytes()
 
 
 def server_image(release: str) -> Path:
@@ -237,9 +255,8 @@ def run_in(root: Path, *command: str, prefix: Sequence[str] = ()) -> str:
         'exec chroot "$0" "$@"'
     )
     environment = (*WITHOUT_TMPDIR, "LC_ALL=C.UTF-8", "DEBIAN_FRONTEND=noninteractive")
-    return run(
-        *prefix, "unshare", "--mount", "sh", "-ec", script, str(root), *environment, *command
-    )
+    argv = (*prefix, "unshare", "--mount", "sh", "-ec", script, str(root), *environment, *command)
+    return run(*argv, timeout_s=BUILD_TIMEOUT_S)
 
 
 def write_files(root: Path, files: dict[str, str]) -> None:
