@@ -15,6 +15,8 @@ from typing import Final, Protocol
 
 import structlog
 
+from shared.xenapi.wording import format_sizes
+
 SUBSCRIBE_RETRY_DELAY_S: Final = 1.0
 # The max_payload of a pool's nats-servers. It includes the message headers.
 MESSAGE_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -30,7 +32,8 @@ class MessageTooLarge(Exception):
     """A message exceeds the server's size limit. It was not sent, and a retry cannot succeed."""
 
     def __init__(self, size: int, size_max: int) -> None:
-        super().__init__(f"a message of {size} bytes exceeds the limit of {size_max} bytes")
+        actual, limit = format_sizes(size, size_max)
+        super().__init__(f"a message of {actual} exceeds the limit of {limit}")
         self.size = size
         self.size_max = size_max
 

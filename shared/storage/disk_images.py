@@ -12,6 +12,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from shared.xenapi.wording import format_size
+
 ReadAt = Callable[[int, int], bytes]
 
 RAW: Final = "raw"
@@ -121,7 +123,7 @@ def is_fixed_vhd(image_format: str, head: bytes) -> bool:
 
 def _check_size(size: int) -> None:
     if size > DISK_BYTES_MAX:
-        raise ImageError(f"its header claims an impossible disk size of {size} bytes")
+        raise ImageError(f"its header claims an impossible disk size of {format_size(size)}")
 
 
 def _parse_header(read: ReadAt, file_size: int) -> ImageHeader:

@@ -4,7 +4,8 @@ Errors keep their parameters on the wire, and the renderers of errors, alerts an
 reword them. ui/src/api/errors.ts has the same rules (docs/design/api.md#data-not-text).
 
 A sentence can contain users' names. A term is therefore reworded only where an error's code says
-that it is a class or a size. An ambiguous local SR is "NAME on HOST", which the CLI accepts.
+that it is a class or a size. The code that writes a sentence formats its sizes. An ambiguous local
+SR is "NAME on HOST", which the CLI accepts.
 """
 
 import re
@@ -14,6 +15,7 @@ from typing import Final
 _REFERENCE: Final = re.compile(r"OpaqueRef:([\w-]*)")
 _UNITS: Final = (("PiB", 2**50), ("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
 _DECIMALS_MAX: Final = 16
+_PLAIN_BYTES_MAX: Final = 9_999
 # Smaller numbers of bytes, such as an MTU, are easier to read as they are. The largest MTU
 # would be rounded up to a size that is refused.
 _BYTES: Final = re.compile(r"\b(?!65535 )(\d{5,20}) bytes\b")
@@ -99,6 +101,17 @@ def format_size(amount: int, decimals: int = 1) -> str:
         if amount >= size:
             return f"{f'{amount / size:.{decimals}f}'.rstrip('0').removesuffix('.')} {unit}"
     return f"{amount} B"
+
+
+def format_sizes(*amounts: int) -> list[str]:
+    """Format the sizes of one sentence so that different ones look different.
+
+    Small sizes, such as the length of a name and its limit, stay in bytes.
+    """
+    if max(amounts) <= _PLAIN_BYTES_MAX:
+        return [f"{amount} bytes" for amount in amounts]
+    decimals = _distinguishing_decimals({*amounts})
+    return [format_size(amount, decimals) for amount in amounts]
 
 
 def describe_reference(ref: str) -> str:

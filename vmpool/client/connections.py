@@ -25,6 +25,7 @@ from shared.tls.trust import (
     request_pool_certificate,
 )
 from shared.xenapi.paths import AUTHORITY_PATH, ONE_ADDRESS_HEADER
+from shared.xenapi.wording import format_size
 from vmpool.client.errors import ApiError, NoResponse, OperationError, Unreachable
 from vmpool.client.settings import Target
 
@@ -129,7 +130,7 @@ class Session:
         response = self._connection.getresponse()
         content = response.read()
         if response.status == http.client.REQUEST_ENTITY_TOO_LARGE:
-            raise OperationError(f"the input is too large for the pool ({len(body):,} bytes)")
+            raise OperationError(f"the input is too large for the pool ({format_size(len(body))})")
         if response.status != http.client.OK:
             raise http.client.HTTPException(f"HTTP {response.status}: {response.reason}")
         decoded: dict[str, Any] = orjson.loads(content)

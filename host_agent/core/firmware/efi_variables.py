@@ -17,6 +17,7 @@ from shared.xenapi.errors import InvalidValue
 from shared.xenapi.secure_boot import add_certificates
 from shared.xenapi.varstored import EfiVariable, decode_name, decode_variables, encode_variables
 from shared.xenapi.virtual_hardware import EFI_VARIABLES
+from shared.xenapi.wording import format_sizes
 
 # The firmware volume: its signature, and the length of its header, after which the variable store
 # begins.
@@ -94,9 +95,10 @@ def _with_variables(template: bytes, variables: list[EfiVariable]) -> bytes:
     start, end = _store_bounds(template)
     records = b"".join(_pad_to_alignment(_pack_for_image(variable)) for variable in variables)
     if len(records) > end - start:
+        needed, available = format_sizes(len(records), end - start)
         raise InvalidValue(
             f"NVRAM:{EFI_VARIABLES}",
-            f"the variables take {len(records)} bytes, but the firmware has room for {end - start}",
+            f"the variables take {needed}, but the firmware has room for {available}",
         )
     return template[:start] + records.ljust(end - start, _ERASED) + template[end:]
 

@@ -16,6 +16,8 @@ import struct
 import zlib
 from typing import Final, NamedTuple
 
+from shared.xenapi.wording import format_size
+
 SLOT_SIZE: Final = 1 << 20
 VOLUME_SIZE: Final = 4 * SLOT_SIZE
 _BLOCK_SIZE: Final = 4096
@@ -51,7 +53,7 @@ def next_write(volume: bytes, generation: int, contents: bytes) -> tuple[int, by
     data = _HEADER.pack(_MAGIC, generation, serial, len(contents)) + contents
     data += zlib.crc32(data).to_bytes(_CHECKSUM_SIZE, "big")
     if len(data) > SLOT_SIZE:
-        raise ValueError(f"the TPM state is too large: {len(contents)} bytes")
+        raise ValueError(f"the TPM state is too large: {format_size(len(contents))}")
     return slot * SLOT_SIZE, data + bytes(-len(data) % _BLOCK_SIZE)
 
 

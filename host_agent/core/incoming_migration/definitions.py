@@ -31,6 +31,7 @@ from host_agent.core.incoming_migration.calls import Call, NotAllowed, replace_s
 from shared.protocol.migration import IncomingVmPermit
 from shared.storage.drivers.device_config import NetworkProtocol
 from shared.storage.metadata_cache import reserved_cache_bytes
+from shared.xenapi.wording import format_sizes
 
 _DEFINITION, _NAME, _ADDRESS = "destination_xml", "destination_name", "migrate_uri"
 # Parameters that name no host resource. Any other could: a listen address, a socket, or another
@@ -251,8 +252,9 @@ def _assert_memory_reserved(domain: Element, memory_max: int) -> None:
     ]
     size = max([*sizes, sum(cells) + sum(dimms)])
     if size > memory_max + _ROUNDING_BYTES:
+        actual, allowed = format_sizes(size, memory_max)
         raise NotAllowed(
-            f"the guest has {size} bytes of memory, but its memory_static_max is {memory_max}:"
+            f"the guest has {actual} of memory, but its memory_static_max is {allowed}:"
             " shut the VM down and migrate it again"
         )
 

@@ -63,6 +63,7 @@ from shared.xenapi.errors import (
     VmPciBusFull,
 )
 from shared.xenapi.virtual_hardware import ACPI_S3
+from shared.xenapi.wording import format_sizes
 
 # Keys in a VM's `platform` map that control the behavior of its simulated guest.
 REFUSES_UNPLUG: Final = "vmpool-holds-on-to-devices"
@@ -249,9 +250,9 @@ def _apply_tuning(
             return replace(config, vcpus_at_startup=vcpus)
         case SetDomainMemory(target=target):
             if not 0 < target <= config.memory_static_max:
+                wanted, limit = format_sizes(target, config.memory_static_max)
                 raise OperationNotAllowed(
-                    f"cannot set the memory to {target} bytes; the range is 1 to "
-                    f"{config.memory_static_max}"
+                    f"cannot set the memory to {wanted}; the range is 1 B to {limit}"
                 )
             return replace(config, memory_target=target)
         case SetDomainScheduler(params=params):

@@ -94,6 +94,7 @@ from shared.xenapi.errors import (
     SrOperationNotSupported,
     SrUnknownDriver,
 )
+from shared.xenapi.wording import format_size
 
 # The result of a scan must fit into one message.
 DISKS_MAX: Final = 30_000
@@ -719,7 +720,8 @@ async def _create_overlay(base: Path, path: Path, spec: DiskSpec, control: Comma
     """
     backing_format = _validate_format(spec.source_format)
     if spec.format != QCOW2 or spec.size > OVERLAY_BYTES_MAX:
-        raise SrBackendFailure("", "", f"{path.name} cannot be an overlay of {spec.size} bytes")
+        size = format_size(spec.size)
+        raise SrBackendFailure("", "", f"{path.name} cannot be an overlay of {size}")
     clusters = (
         await choose_cluster_bytes(base, spec.size, control)
         if spec.is_live

@@ -37,6 +37,7 @@ from shared.protocol.requests.transfer import UNKNOWN_BYTES
 from shared.storage.disk_images import RAW, is_fixed_vhd
 from shared.xenapi.chunks import CHUNKED, HEAD
 from shared.xenapi.errors import VdiIoError, XenApiError
+from shared.xenapi.wording import format_size
 
 # Long, because the host converts an image after receiving it.
 RESULT_TIMEOUT_S: Final = 4 * 3_600.0
@@ -428,7 +429,7 @@ class ImportStream(WritingStream):
         if not count:
             return None
         if offset + count > self._size:
-            raise VdiIoError(f"the content is larger than the disk: {self._size} bytes")
+            raise VdiIoError(f"the content is larger than the disk: {format_size(self._size)}")
         if self.transferred_bytes + count > length:
             raise ClientGoneError
         return offset, count

@@ -85,6 +85,7 @@ from shared.protocol.requests.transfer import (
 from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
 from shared.storage.disk_images import QCOW2, QCOW2_DELTA, RAW, VHD
 from shared.xenapi.errors import ReportedError, SrBackendFailure, VdiIoError, XenApiError
+from shared.xenapi.wording import format_size
 
 _POLL_INTERVAL_S: Final = 1.0
 # How long a client's response is withheld if no master confirms that it has the result, for example
@@ -713,7 +714,8 @@ class DiskTransfers:
             case WriteTransfer(offset=offset, data=data):
                 transfer.check()
                 if 0 < transfer.size < offset + len(data):
-                    raise VdiIoError(f"the content is larger than the disk: {transfer.size} bytes")
+                    size = format_size(transfer.size)
+                    raise VdiIoError(f"the content is larger than the disk: {size}")
                 await transfer.check_space(offset, data)
                 transfer.check()  # The space check may have waited for slow storage.
                 await transfer.content.write(offset, data)

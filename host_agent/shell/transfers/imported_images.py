@@ -48,6 +48,7 @@ from shared.storage.disk_images import (
     read_image_header,
 )
 from shared.xenapi.errors import SrBackendFailure, VdiContentIdMismatch, VdiIoError
+from shared.xenapi.wording import format_sizes
 
 Difference = VhdDifference | Qcow2Delta
 
@@ -340,9 +341,8 @@ async def _truncate_view(source: ImageOptions, image_size: int, size: int) -> Im
 
 def too_large_error(image_size: int, size: int) -> VdiIoError:
     """Return the error for an image of `image_size` bytes that exceeds a disk of `size` bytes."""
-    return VdiIoError(
-        f"the image is larger than the disk: {image_size} bytes, but the disk has {size}"
-    )
+    image, disk = format_sizes(image_size, size)
+    return VdiIoError(f"the image is larger than the disk: {image}, but the disk has {disk}")
 
 
 async def apply_image(

@@ -31,6 +31,7 @@ from shared.limits.ranges import clamp_time
 from shared.protocol.codec import encode
 from shared.xenapi.errors import FieldTypeError, InvalidValue, ValueNotSupported
 from shared.xenapi.refs import NULL
+from shared.xenapi.wording import format_sizes
 
 # Each cached record takes up to about 12 KiB, including its encoded form.
 CACHED_RECORDS_MAX: Final = 10_000
@@ -253,7 +254,8 @@ def assert_size(name: str, size: int, limit: int) -> None:
         ValueNotSupported: the limit is exceeded. The error names `name`.
     """
     if size > limit:
-        raise ValueNotSupported(name, f"{size} bytes long", f"the limit is {limit}")
+        actual, allowed = format_sizes(size, limit)
+        raise ValueNotSupported(name, f"{actual} long", f"the limit is {allowed}")
 
 
 def _expect(value: Any, expected: type, name: str) -> Any:

@@ -54,6 +54,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VDI, HostRef, TaskRef, VdiRef
+from shared.xenapi.wording import format_sizes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,9 +113,8 @@ def _import(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Even
         raise error
     size = vdi.config.virtual_size
     if request.content == RAW and request.length > size:
-        raise VdiIoError(
-            f"the import of {request.length} bytes exceeds the disk size of {size} bytes"
-        )
+        content, disk = format_sizes(request.length, size)
+        raise VdiIoError(f"the import of {content} exceeds the disk size of {disk}")
     holds = "" if vdi.missing else request.holds or " ".join(content_ids(pool, vdi))
     arguments = args.Transfer(
         content=request.content,

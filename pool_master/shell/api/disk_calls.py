@@ -43,6 +43,7 @@ from shared.xenapi.errors import (
     VdiIoError,
 )
 from shared.xenapi.refs import SessionRef
+from shared.xenapi.wording import format_size
 
 # The host has to read the tables of every image in the disk chains.
 READ_TIMEOUT_S: Final = 60.0
@@ -135,7 +136,7 @@ def _decode_vtpm_state(contents: str) -> bytes:
     except ValueError as error:
         raise InvalidValue("contents", "not valid base64") from error
     if len(state) > VTPM_BYTES_MAX:
-        raise InvalidValue("contents", f"{len(state)} bytes")
+        raise InvalidValue("contents", f"larger than {format_size(VTPM_BYTES_MAX)}")
     return state
 
 

@@ -44,6 +44,7 @@ from shared.protocol.codec import encode, tag_of
 from shared.protocol.messages import CommandBatch, HostAction, HostCommand, MigrateDomain
 from shared.xenapi.errors import InternalError, ValueNotSupported, XenApiError
 from shared.xenapi.refs import HostRef, TaskRef
+from shared.xenapi.wording import format_sizes
 
 log = structlog.get_logger(__name__)
 
@@ -243,8 +244,9 @@ class CommandSender:
         """Return the API error for an unsendable command; raise an alert if the cause is a bug."""
         action = tag_of(command.action)
         if isinstance(error, MessageTooLarge):
-            limit = f"a message to a host is limited to {error.size_max} bytes"
-            return ValueNotSupported(f"the command {action}", f"{error.size} bytes long", limit)
+            size, size_max = format_sizes(error.size, error.size_max)
+            limit = f"a message to a host is limited to {size_max}"
+            return ValueNotSupported(f"the command {action}", f"{size} long", limit)
         self._writer.internal_errors.report(f"the command {action}", error)
         return InternalError(describe_exception(error))
 

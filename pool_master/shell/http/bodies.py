@@ -13,6 +13,7 @@ from typing import Final
 from starlette.types import Message, Receive
 
 from shared.limits.quotas import POOL
+from shared.xenapi.wording import format_size
 
 # A body up to this size needs no credential and is not counted. A login with an OIDC token takes up
 # to 20 KB.
@@ -173,5 +174,5 @@ def _assert_authenticated(beginning: bytes, is_authenticated: Callable[[bytes], 
 def body_too_large_error(limits: BodyLimits) -> RequestRejected:
     """Return the HTTP 413 error for a body that exceeds `limits.bytes_max`."""
     return RequestRejected(
-        413, f"The request body exceeds the limit of {limits.bytes_max} bytes.\n"
+        413, f"The request body exceeds the limit of {format_size(limits.bytes_max)}.\n"
     )

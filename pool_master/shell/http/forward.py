@@ -16,6 +16,7 @@ from pool_master.shell.http.peers import CLIENT_PROOFS, FORWARDED_FOR, FORWARDED
 from pool_master.shell.http.responses import make_response
 from shared.protocol.requests.diagnostics import COLLECT_TIMEOUT_S
 from shared.xenapi.paths import SYSTEM_STATUS_PATH, handler_path
+from shared.xenapi.wording import format_size
 
 RESPONSE_TIMEOUT_S: Final = 10.0
 AUTHORIZATION: Final = "authorization"
@@ -92,7 +93,7 @@ def _fetch(
         with connection.getresponse() as response:
             content = response.read(RESPONSE_BYTES_MAX + 1)
         if len(content) > RESPONSE_BYTES_MAX:
-            raise http.client.HTTPException(f"more than {RESPONSE_BYTES_MAX} bytes")
+            raise http.client.HTTPException(f"more than {format_size(RESPONSE_BYTES_MAX)}")
         return response.status, response.headers.get("Content-Type", "text/plain"), content
     finally:
         connection.close()

@@ -33,6 +33,7 @@ from shared.process.event_loop import loop_time
 from shared.protocol.address_policy import AddressPolicy
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import ImportFailed
+from shared.xenapi.wording import format_size
 
 REDIRECTS_MAX: Final = 5
 _RESPONSE_TIMEOUT_S: Final = 30.0
@@ -397,7 +398,7 @@ async def _read_content(
             async with asyncio.timeout(budget.remaining_s):
                 chunk = await reader.read(min(length, _READ_BYTES))
         except OSError as error:  # OSError includes TimeoutError.
-            reason = str(error) or f"it sent less than {BYTES_PER_S_MIN} bytes per second"
+            reason = str(error) or f"it sent less than {format_size(BYTES_PER_S_MIN)} per second"
             raise ImportFailed(f"{host} has stopped sending: {reason}") from error
         budget.record(len(chunk), waited_s=loop_time() - started_at)
         if not chunk:

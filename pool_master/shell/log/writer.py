@@ -50,6 +50,7 @@ from shared.process.event_loop import loop_time
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.codec import datetime_from_us, encode
 from shared.xenapi.errors import HostStillBooting, InternalError, XenApiError
+from shared.xenapi.wording import format_size
 
 log = structlog.get_logger(__name__)
 
@@ -565,7 +566,7 @@ def encoded_size(proposal: Proposal, events: list[Event]) -> int:
     head = encode((proposal.actor, proposal.command_id, proposal.cause))
     size = len(encode(events)) + len(events) * (len(head) + EVENT_OVERHEAD_BYTES)
     if size > RECORD_BYTES_MAX:
-        raise InternalError(f"a change of {size} bytes is too large for the event log")
+        raise InternalError(f"a change of {format_size(size)} is too large for the event log")
     return size
 
 

@@ -44,6 +44,7 @@ from shared.xenapi.paths import CLOUD_INIT_PATH
 from shared.xenapi.refs import VmRef
 from shared.xenapi.virtual_hardware import has_version_2_devices
 from shared.xenapi.vm_keys import CLOUD_INIT
+from shared.xenapi.wording import format_size
 
 VOLUME_LABEL: Final = "cidata"
 _BODY_BYTES_MAX: Final = 1 << 20
@@ -86,7 +87,7 @@ async def _read_settings(request: Request) -> CloudInit:
     if not 0 < content_length(request) <= _BODY_BYTES_MAX:
         raise ImportFailed(
             "send the cloud-init settings as JSON, with a Content-Length of at most "
-            f"{_BODY_BYTES_MAX} bytes"
+            f"{format_size(_BODY_BYTES_MAX)}"
         )
     body = b"".join([piece async for piece in stream_body(request.receive)])
     try:

@@ -79,6 +79,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_TASK, NULL_VDI, REF_PREFIX, TaskRef, VdiRef
+from shared.xenapi.wording import format_size
 
 IMPORT_PATH: Final = "/import_raw_vdi"
 EXPORT_PATH: Final = "/export_raw_vdi"
@@ -553,7 +554,7 @@ class Download:
                 yield
         except TimeoutError as error:
             self.is_stalled = True
-            reason = f"the client read less than {BYTES_PER_S_MIN} bytes per second"
+            reason = f"the client read less than {format_size(BYTES_PER_S_MIN)} per second"
             raise VdiIoError(f"the download was aborted: {reason}") from error
         self._budget.record(byte_count, waited_s=loop_time() - started_at)
 

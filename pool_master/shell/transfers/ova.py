@@ -40,6 +40,7 @@ from pool_master.shell.transfers.streamed_file import StreamedFile
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.installation import IMPORT_FILE
 from shared.xenapi.refs import SrRef
+from shared.xenapi.wording import format_size
 
 OVF_SUFFIX: Final = ".ovf"
 _TEXT_BYTES_MAX: Final = 2 << 20
@@ -151,8 +152,8 @@ class OvaImport:
         length = sum(length for _, length in extents)
         if member.size - length > self._hole_bytes_max:
             raise ImportFailed(
-                f"{member.name} would expand to {member.size} bytes, which exceeds the size of "
-                "the SR"
+                f"{member.name} would expand to {format_size(member.size)}, which exceeds the "
+                "size of the SR"
             )
         self._padding = -length % tarfile.BLOCKSIZE
         name = normpath(member.name)

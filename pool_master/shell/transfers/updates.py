@@ -32,6 +32,7 @@ from shared.protocol.package_versions import from_debian_version
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import UPDATE_PATH
+from shared.xenapi.wording import format_size
 
 # The subdirectory for packages in the master's data directory.
 PACKAGES: Final = "packages"
@@ -107,7 +108,7 @@ async def _receive_packages(
     if not 0 < length <= UPDATE_BYTES_MAX or sum(sizes) != length or len(sizes) != len(names):
         raise ImportFailed(
             "send packages whose `name` and `bytes` parameters match the body, at most "
-            f"{UPDATE_BYTES_MAX} bytes in total"
+            f"{format_size(UPDATE_BYTES_MAX)} in total"
         )
     body, digests = StreamedFile("the last package", length, stream_body(request.receive)), {}
     for name, size in zip(names, sizes, strict=True):

@@ -88,6 +88,7 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import NULL, NULL_SR, NULL_TASK, NULL_VDI, SrRef, TaskRef, VdiRef, VmRef
 from shared.xenapi.vm_keys import network_identity
+from shared.xenapi.wording import format_size
 from shared.xenapi.xva import (
     END,
     INDEX,
@@ -312,7 +313,8 @@ async def _import_metadata(caller: TransferCaller, request: Request) -> None:
             data += piece
             _charge_body(body_account, len(piece))
             if len(data) > METADATA_BYTES_MAX:
-                raise ImportFailed(f"the metadata exceeds the limit of {METADATA_BYTES_MAX} bytes")
+                limit = format_size(METADATA_BYTES_MAX)
+                raise ImportFailed(f"the metadata exceeds the limit of {limit}")
         index = await asyncio.to_thread(
             lambda: XvaReader(io.BytesIO(data), len(data)).read_ova_xml()
         )

@@ -18,6 +18,7 @@ from pool_master.shell.http.calls import Success
 from pool_master.shell.http.parse_cost import VALUES_MAX
 from pool_master.shell.server.protocol import HttpLimits
 from shared.limits.quotas import POOL
+from shared.xenapi.wording import format_size
 from tests.support.http import (
     LIMITS,
     LOOPBACK,
@@ -83,7 +84,7 @@ async def test_an_oversized_body_is_refused_for_a_client_that_writes_before_read
         await client.send(b"Content-Length: %d\r\n\r\n" % len(body) + body)
         status, headers, text = await client.read_response()
         assert (status, headers["connection"]) == (413, "close")
-        assert str(LIMITS.body_bytes_max).encode() in text
+        assert format_size(LIMITS.body_bytes_max).encode() in text
         assert await client.is_closed()
     assert api.calls == []
 

@@ -180,8 +180,8 @@ def write_file(guest: Any, path: str, bytes_max: int) -> None:
         )
     if status["st_size"] > bytes_max:
         raise ValueError(
-            f"cannot restore {path}: its {status['st_size']:,} bytes far exceed the size of the"
-            " VM's disks. Restore its directory instead; the archive keeps sparse files small."
+            f"cannot restore {path}: its size far exceeds the total size of the VM's disks."
+            " Restore its directory instead; the archive keeps sparse files small."
         )
     # libguestfs would interpret a path that begins with /dev/ as a device of the helper VM.
     guest.download(f"/.{path}", _STANDARD_OUTPUT)

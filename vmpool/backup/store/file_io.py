@@ -8,6 +8,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, BinaryIO
 
+from shared.xenapi.wording import format_size
+
 
 def open_regular(path: Path) -> BinaryIO:
     """Open a regular file for reading, without following a link or blocking on a FIFO.
@@ -31,7 +33,7 @@ def read_file(path: Path, bytes_max: int) -> bytes:
     with open_regular(path) as file:
         size = os.fstat(file.fileno()).st_size
         if size > bytes_max:
-            raise OSError(f"it is larger than {bytes_max} bytes")
+            raise OSError(f"it is larger than {format_size(bytes_max)}")
         return file.read(size)
 
 

@@ -21,6 +21,7 @@ from shared.images.options import ImageOptions
 from shared.storage.disk_locks import lock_error
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrBackendFailure
+from shared.xenapi.wording import format_sizes
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import BlockSet, ChecksumTable, add_block, byte_ranges
 from vmpool.backup.store.qcow2_tables import DISK_BYTES_MAX
@@ -147,8 +148,9 @@ async def _open(stack: AsyncExitStack, options: ImageOptions) -> NbdImage:
     with _translate_qemu_errors():
         image = await stack.enter_async_context(QEMU_IMAGES.open_image(options, writes=False))
     if image.size > DISK_BYTES_MAX:
+        size, limit = format_sizes(image.size, DISK_BYTES_MAX)
         raise UnreadableImage(
-            f"the image specifies a disk size of {image.size} bytes, but the limit is 64 TiB"
+            f"the image specifies a disk size of {size}, but the limit is {limit}"
         )
     return image
 

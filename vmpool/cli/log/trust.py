@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, BinaryIO, Final
 import typer
 
 from shared.process.extras import install_command
+from shared.xenapi.wording import format_size
 from vmpool.cli.log.keys import master_keys, parse_keys
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.log_location import locate_log
@@ -127,8 +128,8 @@ def _read_lines(file: BinaryIO) -> Iterator[bytes]:
     while line := file.readline(CHECKPOINT_LINE_BYTES_MAX):
         if len(line) == CHECKPOINT_LINE_BYTES_MAX:
             raise OperationError(
-                f"{file.name} has a line of {CHECKPOINT_LINE_BYTES_MAX} bytes or more, which could "
-                "hide a checkpoint: put each checkpoint on a line of its own"
+                f"{file.name} has a line of {format_size(CHECKPOINT_LINE_BYTES_MAX)} or more, "
+                "which could hide a checkpoint: put each checkpoint on a line of its own"
             )
         yield line.removeprefix(BOM_UTF8)
 

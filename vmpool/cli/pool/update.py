@@ -11,6 +11,7 @@ import typer
 from pool_master.core.hosts.update_order import oldest_version
 from shared.limits.ranges import PARALLEL_UPDATES_MAX, UPDATE_BYTES_MAX
 from shared.xenapi.paths import UPDATE_PATH
+from shared.xenapi.wording import format_size
 from vmpool.client.errors import Interrupted, OperationError
 from vmpool.client.options import JsonFlag, OvercommitFlag, YesFlag, options_of
 from vmpool.client.output.render import Terminal
@@ -150,7 +151,8 @@ def _upload_and_follow(
         Interrupted: The user pressed Ctrl-C after the upload. The update continues.
     """
     if sum(package.stat().st_size for package in packages) > UPDATE_BYTES_MAX:
-        raise OperationError(f"the packages are larger than the limit of {UPDATE_BYTES_MAX} bytes")
+        limit = format_size(UPDATE_BYTES_MAX)
+        raise OperationError(f"the packages are larger than the limit of {limit}")
     content = [package.read_bytes() for package in packages]
     query = {
         "name": "/".join(package.name for package in packages),

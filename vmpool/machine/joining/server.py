@@ -32,6 +32,7 @@ from starlette.routing import Route
 from pool_master.shell.http.join_tokens import JOINING_PATH, SIGNATURE_HEADER
 from shared.messaging.nkeys import is_signed
 from shared.xenapi.paths import AUTHORITY_PATH
+from shared.xenapi.wording import format_size
 from vmpool.client.errors import ClientError
 from vmpool.client.http_proxy import fetch_proxy
 from vmpool.client.pool_client import open_client
@@ -185,7 +186,8 @@ async def _read_body(request: Request) -> bytes:
             async for part in request.stream():
                 body += part
                 if len(body) > BODY_BYTES_MAX:
-                    raise DeployError(f"the request exceeds the limit of {BODY_BYTES_MAX} bytes")
+                    limit = format_size(BODY_BYTES_MAX)
+                    raise DeployError(f"the request exceeds the limit of {limit}")
     except TimeoutError as error:
         raise DeployError(f"the request was not received within {BODY_TIMEOUT_S:.0f} s") from error
     return body

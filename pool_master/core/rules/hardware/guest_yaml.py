@@ -14,6 +14,7 @@ import yaml
 
 from shared.limits.names import is_guest_address
 from shared.xenapi.errors import InvalidValue
+from shared.xenapi.wording import format_size
 
 DEPTH_MAX: Final = 50
 NETWORK_BYTES_MAX: Final = 64 << 10
@@ -41,7 +42,9 @@ def validate_user_data(data: bytes) -> None:
 def read_network_config(data: bytes) -> dict[str, Any]:
     """Return network data without its optional key `network`, or raise InvalidValue."""
     if len(data) > NETWORK_BYTES_MAX:
-        raise InvalidValue("cloud_init.network_config", f"more than {NETWORK_BYTES_MAX} bytes")
+        raise InvalidValue(
+            "cloud_init.network_config", f"more than {format_size(NETWORK_BYTES_MAX)}"
+        )
     root = _load(data, "network_config")
     config = _mapping(root.get("network", root))
     if data and config.get("version") not in ("1", "2") and config.get("config") != "disabled":

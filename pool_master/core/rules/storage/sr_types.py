@@ -52,7 +52,7 @@ def assert_can_mirror_to(pool: Pool, new_disk: NewDisk) -> None:
         raise OperationNotAllowed(
             f"the raw disk {new_disk.config.name_label} cannot move to a volume group while its VM "
             "runs, because its size is not a multiple of 4 MiB; resize it to "
-            f"{size + -size % _EXTENT_BYTES} bytes, or shut the VM down"
+            f"{(size + -size % _EXTENT_BYTES) >> 20} MiB, or shut the VM down"
         )
 
 

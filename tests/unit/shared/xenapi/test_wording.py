@@ -11,7 +11,7 @@ from shared.xenapi import errors
 from shared.xenapi.advice import describe_error
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import derive
-from shared.xenapi.wording import readable
+from shared.xenapi.wording import format_sizes, readable
 from tests.golden.samples import _EVENTS
 from tests.support.facts import HOST, OTHER_VM, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import given
@@ -125,6 +125,20 @@ def test_an_error_names_a_field_without_its_container(field, shown):
 )
 def test_a_range_in_bytes_keeps_its_bounds(field, value, shown):
     assert shown in explain(ApiError(["INVALID_VALUE", field, value]))
+
+
+@pytest.mark.parametrize(
+    ("amounts", "expected"),
+    [
+        ((16 << 30, 1536 << 20), ["16 GiB", "1.5 GiB"]),
+        (((1 << 20) + 512, 1 << 20), ["1.0005 MiB", "1 MiB"]),
+        ((1025, 1024), ["1025 bytes", "1024 bytes"]),
+    ],
+)
+def test_the_sizes_of_a_sentence_look_different(
+    amounts: tuple[int, ...], expected: list[str]
+) -> None:
+    assert format_sizes(*amounts) == expected
 
 
 def test_a_vm_in_an_internal_network_has_a_remedy():

@@ -253,7 +253,7 @@ def test_a_raw_disk_moves_live_only_if_a_volume_can_have_its_size(
     example = with_sr(1).and_given(host, *an_sr(1, sr=files), disk)
     example.and_given(vm_created(), vbd_created(), vm_started())
     outcome = example.when_called("VDI.pool_migrate", VDI, SR, {})
-    assert outcome.refusal is None if is_accepted else f"to {12 << 20} bytes" in error_of(outcome)
+    assert outcome.refusal is None if is_accepted else "to 12 MiB" in error_of(outcome)
 
 
 def test_an_unplug_ends_the_retries() -> None:
