@@ -36,7 +36,8 @@ _STATS_TIMEOUT_S: Final = 10.0
 SPARE_THREADS_MAX: Final = 3
 _ACTIVE: Final = libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE
 _STATS_GROUPS: Final = (
-    libvirt.VIR_DOMAIN_STATS_BALLOON
+    libvirt.VIR_DOMAIN_STATS_STATE
+    | libvirt.VIR_DOMAIN_STATS_BALLOON
     | libvirt.VIR_DOMAIN_STATS_VCPU
     | libvirt.VIR_DOMAIN_STATS_INTERFACE
 )
@@ -46,6 +47,8 @@ _STATS_FLAGS: Final = (
     libvirt.VIR_CONNECT_GET_ALL_DOMAINS_STATS_ACTIVE
     | libvirt.VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT
 )
+# The state and reason of a migration's destination, and of its source during the hand-over.
+_PAUSED_FOR_MIGRATION: Final = (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_MIGRATION)
 
 log = structlog.get_logger(__name__)
 
@@ -73,7 +76,8 @@ class LibvirtMeter:
     async def read(self) -> Reading:
         """Return the current counters and gauges of the host and of all active domains.
 
-        Domains whose statistics are not available in time are omitted, which is logged.
+        Domains whose statistics are not available in time are omitted, which is logged. Domains
+        that are paused for a migration are omitted too, because they would lower the VM's averages.
 
         Raises:
             HypervisorUnavailable: libvirt has failed, or guests are frozen.
@@ -159,6 +163,8 @@ def _read_domains(connection: Any, unread: list[str]) -> dict[str, _GuestStats]:
     while unread:
         if domain := domains.get(unread[0]):
             for _, stats in connection.domainListGetStats([domain], _STATS_GROUPS, _STATS_FLAGS):
+                if (stats.get("state.state"), stats.get("state.reason")) == _PAUSED_FOR_MIGRATION:
+                    continue
                 found[unread[0]] = _with_disks(domain, stats)._replace(read_at_s=time.monotonic())
         del unread[0]
     return found

@@ -123,3 +123,19 @@ async def test_the_rates_of_a_guest_ignore_the_wait_for_other_guests(
         now_s += 5.0
         found = metrics_between(before, await metrics.read())
     assert {values["sent"] for uuid, values in found.items() if uuid != HOST} == {1.0}
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_sampled"),
+    [(libvirt.VIR_DOMAIN_PAUSED_MIGRATION, False), (libvirt.VIR_DOMAIN_PAUSED_USER, True)],
+)
+async def test_the_idle_destination_of_a_migration_is_not_sampled(
+    monkeypatch: pytest.MonkeyPatch, reason: int, *, is_sampled: bool
+) -> None:
+    def read_stats(_self: object, domains: list[Any], groups: int, _flags: int) -> list[Any]:
+        state = {"state.state": libvirt.VIR_DOMAIN_PAUSED, "state.reason": reason}
+        return [(domains[0], state if groups & libvirt.VIR_DOMAIN_STATS_STATE else {})]
+
+    monkeypatch.setattr(FaultyConnection, "domainListGetStats", read_stats)
+    async with opened(hypervisor := FaultyHypervisor(lambda: None)):
+        assert await has_guests(meter.LibvirtMeter(hypervisor)) is is_sampled
