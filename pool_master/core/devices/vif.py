@@ -267,7 +267,7 @@ def reconfigure(
         raise error
     settings = NicSettings(network=network.ref, MAC=mac, is_mac_generated=not MAC)
     if self.currently_attached:
-        assert_replaceable(pool, self)
+        assert_replaceable(pool, self, mac=mac)
         (unplugging,) = _accept_hotplug(pool, self, VifOperation.UNPLUG, context)
         return [with_changes(unplugging, replacement=settings)]
     _assert_address_changeable(pool, self)

@@ -7,6 +7,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.with_changes import with_changes
 from shared.hardware.hardware_allow_list import filter_hardware, parse_hardware
 from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.errors import OperationNotAllowed
@@ -23,11 +24,13 @@ def follow_macs(
     """Return the event that lets a VM's adopted NICs keep their hardware, if one is needed.
 
     `new_macs` has the new MAC addresses by the old ones. The entry of a removed NIC that had a new
-    address gets the old one, so that no two entries have the same.
+    address gets the old one, so that no two entries have the same. A NIC without an entry takes
+    that entry over instead.
     """
-    changes = {old.lower(): new.lower() for old, new in new_macs.items()}
-    changes = {new: old for old, new in changes.items()} | changes
     hardware = platform.get(HARDWARE, "")
+    listed = {x[2].lower() for x in _MAC.finditer(hardware)}
+    changes = {old.lower(): new.lower() for old, new in new_macs.items() if old.lower() in listed}
+    changes = {new: old for old, new in changes.items()} | changes
     changed = _MAC.sub(lambda x: x[1] + changes.get(x[2].lower(), x[2]), hardware)
     if changed.lower() == hardware.lower():
         return []
@@ -45,9 +48,11 @@ def adopted_model(pool: Pool, vif: Vif) -> str:
     return ""
 
 
-def assert_replaceable(pool: Pool, vif: Vif) -> None:
-    """Raise OperationNotAllowed if an adopted NIC might not return after it has been unplugged."""
-    if (model := adopted_model(pool, vif)) and model not in _REPLACEABLE_MODELS:
+def assert_replaceable(pool: Pool, vif: Vif, *, mac: str) -> None:
+    """Raise OperationNotAllowed if an unplugged adopted NIC might not return with a new address."""
+    changed = with_changes(vif, config=with_changes(vif.config, MAC=mac))
+    model = adopted_model(pool, vif) or adopted_model(pool, changed)
+    if model and model not in _REPLACEABLE_MODELS:
         name = pool.vms[vif.config.VM].config.name_label
         raise OperationNotAllowed(
             f"the {model} NIC of {name} cannot get another MAC address while the guest runs: shut "

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+import pytest
+
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
 from shared.protocol.messages import AttachNic
@@ -20,8 +22,8 @@ def hardware(mac: str, model: str = "e1000") -> str:
     return f"<domain><devices>{nic}</devices></domain>"
 
 
-def adopt(example: Example, model: str = "e1000") -> None:
-    value = hardware(MAC, model)
+def adopt(example: Example, model: str = "e1000", *, mac: str = MAC) -> None:
+    value = hardware(mac, model)
     example.record(
         [ev.MapKeySet(object_class="VM", ref=VM, field="platform", key=HARDWARE, value=value)]
     )
@@ -30,6 +32,13 @@ def adopt(example: Example, model: str = "e1000") -> None:
 def test_an_unplugged_nic_keeps_its_entry() -> None:
     example, vif = a_vm_with_a_vif()
     adopt(example)
+    example.when_called("VIF.set_MAC", vif, NEW).then_apply()
+    assert example.vm().config.platform[HARDWARE] == hardware(NEW)
+
+
+def test_a_nic_without_an_entry_gets_the_entry_of_its_new_address() -> None:
+    example, vif = a_vm_with_a_vif()
+    adopt(example, mac=NEW)
     example.when_called("VIF.set_MAC", vif, NEW).then_apply()
     assert example.vm().config.platform[HARDWARE] == hardware(NEW)
 
@@ -47,9 +56,10 @@ def test_a_plugged_nic_returns_with_its_model() -> None:
     assert example.vm().config.platform[HARDWARE] == hardware(NEW)
 
 
-def test_a_nic_that_might_not_return_is_not_unplugged_for_a_new_address() -> None:
+@pytest.mark.parametrize("mac", [MAC, NEW])
+def test_a_nic_that_might_not_return_is_not_unplugged_for_a_new_address(mac: str) -> None:
     example, vif = plugged()
-    adopt(example, "e1000e")
+    adopt(example, "e1000e", mac=mac)
     changed = example.when_called("VIF.reconfigure", vif, record(example, vif)["network"], NEW)
     assert isinstance(changed.refusal, OperationNotAllowed)
 
