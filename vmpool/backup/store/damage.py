@@ -176,8 +176,10 @@ def take_inventory(directory: Path) -> Inventory:
             images = inventory.points[backup.name] = _add_backup(inventory, backup, images)
         for image in images:
             _add_image(inventory, image)
+    # Following each chain would take quadratic time, but only a link to a later name can close a loop.
+    may_loop = any(below and str(below) >= str(x) for x, below in inventory.backing.items())
     for image in list(inventory.backing):
-        _check_backing(inventory, image)
+        _check_backing(inventory, image, may_loop=may_loop)
     return inventory
 
 
@@ -187,16 +189,17 @@ def _add_backup(inventory: Inventory, directory: Path, images: list[Path]) -> li
     Faults and manifest entries are added to `inventory`. `images` is returned if the description is
     unreadable.
     """
+    manifest = None
     try:
-        images = [
-            directory / disk.file for disk in _read_description(directory, inventory.vm).disks
-        ]
+        backup = _read_description(directory, inventory.vm)
+        manifest = verify_description(directory, backup)
+        images = [directory / disk.file for disk in backup.disks]
     except READ_ERRORS as error:
         inventory.faults[directory / DESCRIPTION] = describe_error(error)
     except DamagedFile as error:
         inventory.faults[error.path] = error.reason
     try:
-        manifest = read_manifest(directory)
+        manifest = manifest or read_manifest(directory)
         entries = {directory / name: x for name, x in manifest.disks.items()} if manifest else {}
         inventory.entries |= {image: entries[image] for image in images if image in entries}
         for image, entry in entries.items():
@@ -211,7 +214,6 @@ def _read_description(directory: Path, vm: str) -> Backup:
     backup = msgspec.json.decode(data, type=Backup)
     if (backup.vm, backup.made) != (vm, directory.name):
         raise DamagedFile(directory / DESCRIPTION, "the file belongs to another backup")
-    verify_description(directory, backup)
     return backup
 
 
@@ -231,7 +233,7 @@ def _add_image(inventory: Inventory, image: Path) -> None:
         inventory.faults[image] = f"the disk has {tables.size} bytes instead of {entry.size}"
 
 
-def _check_backing(inventory: Inventory, image: Path) -> None:
+def _check_backing(inventory: Inventory, image: Path, *, may_loop: bool) -> None:
     """Add a fault to the inventory if an image's backing file is missing or wrong.
 
     A missing backing file is also replaced by None in `inventory.backing`. An earlier fault of the
@@ -245,7 +247,7 @@ def _check_backing(inventory: Inventory, image: Path) -> None:
         name = os.path.relpath(below, image.parent)
         inventory.faults.setdefault(image, f"its backing file {name!r} is missing")
         return
-    elif inventory.backing.get(inventory.chain(image)[-1]) == image:
+    elif may_loop and inventory.backing.get(inventory.chain(image)[-1]) == image:
         is_valid = False
     else:
         is_known = image in inventory.entries and below in inventory.entries

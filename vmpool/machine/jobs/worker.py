@@ -13,7 +13,7 @@ from argparse import ArgumentParser
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from shared.process.priority import prefer_as_oom_victim
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE, MachineLogin
@@ -37,6 +37,9 @@ from vmpool.client.pool_client import open_client
 from vmpool.client.progress import BackgroundProgress
 from vmpool.client.settings import GlobalOptions, Target, resolve_target
 from vmpool.machine.system.privileges import as_root
+
+if TYPE_CHECKING:
+    from vmpool.backup.jobs.pool_records import PoolRecords
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -108,6 +111,13 @@ def assist_job(target: Target, job_id: str) -> None:
             assist(target, job)
 
 
+def _store_pool_backup(data: str, records: PoolRecords) -> bool:
+    """Call `store_pool_backup`, whose imports would take a third of a small job's CPU time."""
+    from vmpool.machine.jobs.pool_backups import store_pool_backup
+
+    return store_pool_backup(data, records)
+
+
 def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
     """Run a job of any kind, importing only the code for that kind.
 
@@ -117,9 +127,8 @@ def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
     match job:
         case BackupTargetJob():
             from vmpool.backup.jobs.backup import run_backup_job
-            from vmpool.machine.jobs.pool_backups import store_pool_backup
 
-            return run_backup_job(target, job, partial(store_pool_backup, data))
+            return run_backup_job(target, job, partial(_store_pool_backup, data))
         case SiteReplicationJob() | FailoverJob():
             from vmpool.backup.jobs.site import run_site_job
 
