@@ -23,6 +23,7 @@ from vmpool.client.transfers import IMPORT_PATH, upload
 
 LINK_MBIT: Final = 100
 VMS_PER_HOST: Final = 6
+SHAPING: Final = ("root", "tbf", "rate", f"{LINK_MBIT}mbit", "burst", "256k", "latency", "50ms")
 DISK_BYTES: Final = 64 << 20
 
 
@@ -35,21 +36,12 @@ def measure_masters(data: Path) -> list[BenchmarkResult]:
             for host in machines[3:]:
                 _create_vms(client, masters[0], host.name)
             for number in range(1, 4):
-                shape = (
-                    "root",
-                    "tbf",
-                    "rate",
-                    f"{LINK_MBIT}mbit",
-                    "burst",
-                    "256k",
-                    "latency",
-                    "50ms",
-                )
                 cable = masters[0].network.cable(number)
-                subprocess.run(["tc", "qdisc", "add", "dev", cable, *shape], check=True)
+                subprocess.run(["tc", "qdisc", "add", "dev", cable, *SHAPING], check=True)
             wait_for_leader(masters).command("mkdir", "/var/lib/backups")
             one = _megabits_per_s(client, "one", "/var/lib/backups")
             three = _megabits_per_s(client, "three", str(shared))
+    assert one <= LINK_MBIT, "the data has bypassed the limited links"
     result = BenchmarkResult(
         name="backup run on three masters",
         value=three,
@@ -77,7 +69,10 @@ def _create_pool(machines: Sequence[CleanMachine]) -> Sequence[CleanMachine]:
 
 def _create_vms(client: PoolClient, master: CleanMachine, host: str) -> None:
     sizes = ("--count", str(VMS_PER_HOST), "--disk", f"{DISK_BYTES >> 20}MiB", "--memory", "64MiB")
-    master.vmpool("vm", "create", host, "--on", host, *sizes)
+    (ref,) = client.call("host.get_by_name_label", host)
+    config, name = {"location": "/var/lib/vmpool/bench"}, f"bench-{host}"
+    client.call("SR.create", ref, config, "0", name, "", "file", "user", False, {})
+    master.vmpool("vm", "create", host, "--sr", name, *sizes)
     content = os.urandom(DISK_BYTES)
     for ref, vm in client.call("VM.get_all_records").items():
         for vdi in disks_of(client, ref) if vm["name_label"].startswith(host) else ():
