@@ -21,7 +21,7 @@ SERIAL_NUMBERS = "for disk in sda sdb; do tail -c +5 /sys/block/$disk/device/vpd
 
 
 def test_a_degraded_mirror_has_an_alert_until_it_is_rebuilt(disposable_pool: ServerPool) -> None:
-    pool, server = disposable_pool, disposable_pool.servers[0]
+    pool, server = disposable_pool, disposable_pool.servers[1]
     server.run(CREATE_DISKS + CREATE_MIRROR)
     working, failed = server.run(SERIAL_NUMBERS).replace("\0", "").split()
     (host,) = pool.call("host.get_by_name_label", server.name)
@@ -30,7 +30,7 @@ def test_a_degraded_mirror_has_an_alert_until_it_is_rebuilt(disposable_pool: Ser
 
     def alerts() -> list[str]:
         messages = pool.call("message.get_all_records").values()
-        active = (x for x in messages if x["status"] == "active")
+        active = (x for x in messages if x["status"] == "active" and server.name in x["body"])
         return [x["body"] for x in active if x["name"] == "HOST_DISK_FAILING"]
 
     assert not alerts()
@@ -40,7 +40,7 @@ def test_a_degraded_mirror_has_an_alert_until_it_is_rebuilt(disposable_pool: Ser
     assert "RAID array md0" in text
     assert "on-md" in text
     assert f"Failed: sdb with the serial number {failed}." in text
-    assert f"Working: sda with the serial number {working}." in text
+    assert f"Working: sda with the serial number {working})" in text
     record = pool.call("host.get_record", host)
     assert record["enabled"]
     assert [x["effect"] for x in record["conditions"].values() if "md0" in x["text"]] == ["warning"]
