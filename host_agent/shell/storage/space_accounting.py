@@ -21,9 +21,10 @@ def read_shared_space(directory: Path) -> SharedSpace:
     The name is empty if that space does not limit the directory, as for a dataset with an unused
     reservation, or if it cannot be read.
     """
-    mount, free = _mount_of(directory), shutil.disk_usage(directory).free
-    if mount is None:
+    if (mount := _mount_of(directory)) is None:
         return SharedSpace()
+    # The directory itself may show only the space of its project quota.
+    free = shutil.disk_usage(mount.mount_point).free
     if mount.type != "zfs":
         return SharedSpace(name=mount.device, free=free)
     # The pool's root dataset need not be mounted, and a quota hides its space from statvfs.

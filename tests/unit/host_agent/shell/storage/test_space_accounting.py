@@ -52,6 +52,17 @@ def test_a_dataset_has_the_space_of_its_pool(
     assert space_accounting.read_shared_space(Path("/srv")) == expected
 
 
+def test_a_project_quota_does_not_limit_the_other_srs_of_a_file_system(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    mounts = {"/srv": Mount("8:1", "/srv", "xfs", "/dev/sda1")}
+    free = {"/srv": 90 * GIB, "/srv/limited": GIB}
+    monkeypatch.setattr(space_accounting, "mounts_by_path", lambda: mounts)
+    monkeypatch.setattr(shutil, "disk_usage", lambda x: SimpleNamespace(free=free[str(x)]))
+    space = space_accounting.read_shared_space(Path("/srv/limited"))
+    assert space == SharedSpace(name="8:1", free=90 * GIB)
+
+
 def test_an_sr_is_measured_only_while_it_is_mounted(tmp_path: Path) -> None:
     (usage,) = measure_sr(sr := local_sr(tmp_path))
     assert usage.sr_uuid == UUID
