@@ -62,11 +62,10 @@ def _(pool: Pool, event: ev.SrCreated, _recorded: RecordedEvent) -> Touched:
 
 @applies
 def _(pool: Pool, event: ev.SrMeasured, _recorded: RecordedEvent, sr: Sr) -> Touched:
-    size, used = event.physical_size, event.physical_utilisation
-    space = event.shared_space or sr.shared_space
+    size, used, space = event.physical_size, event.physical_utilisation, event.shared_space
     sr = with_changes(sr, physical_size=size, physical_utilisation=used, shared_space=space)
     touched = pool.put(sr)
-    for other in srs_sharing_space(pool, sr) if event.shared_space else ():
+    for other in srs_sharing_space(pool, sr):
         touched += pool.put(with_changes(other, shared_space=space))
     return touched
 

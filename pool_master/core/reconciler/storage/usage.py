@@ -56,7 +56,7 @@ def decide_usage(pool: Pool, host: HostRef, usage: DirectoryUsage) -> list[ev.Ev
     srs = [*dict.fromkeys(vdi.config.SR for vdi in vdis)]
     if usage.sr_uuid:
         srs = [x for x in local_srs_of(pool, host) if pool.srs[x].uuid == usage.sr_uuid]
-    elif any(pool.srs[x].shared_space for x in srs):
+    elif any(pool.srs[x].shared_space and not pool.srs[x].shared for x in srs):
         return events
     if len(srs) == 1 and _has_changed(pool.srs[srs[0]], usage, step):
         events.append(
@@ -79,7 +79,9 @@ def _has_changed(sr: Sr, usage: DirectoryUsage, step: float) -> bool:
     if usage.sr_uuid and (space := usage.shared_space):
         if sr.shared_space is None or sr.shared_space.name != space.name:
             return usage.used >= 0
-        changes.append(space.free - sr.shared_space.free)
+        # Under a quota, `step` can be tiny compared with the shared space.
+        if _differs(sr.shared_space.free, space.free, 0):
+            changes.append(space.free - sr.shared_space.free)
     used = sr.physical_utilisation
     return usage.used >= 0 and _differs(used, used + max(map(abs, changes)), step)
 

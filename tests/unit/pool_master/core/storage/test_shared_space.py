@@ -102,3 +102,24 @@ def test_a_dataset_shrinks_although_its_usage_stays_the_same() -> None:
     usage = DirectoryUsage(size=GIB, used=0, images={example.pool.vdis[VDI].location: 0})
     example.when_host_reports(usage).then_apply()
     assert example.pool.srs[SR].physical_size == GIB
+
+
+def test_an_sr_that_has_become_shared_follows_the_reports_about_its_guests() -> None:
+    example = given(*a_pool(1), *an_sr(1, type="file"), dataset(SR, 1, tank(1)))
+    example.when_called("SR.set_shared", SR, True).then_apply()
+    example = example.and_given(vdi_created(), *running(), vbd_created())
+    usage = DirectoryUsage(size=50 * GIB, used=0, images={example.pool.vdis[VDI].location: 0})
+    example.when_host_reports(usage).then_apply()
+    assert unplanned_bytes(example.pool, example.pool.srs[SR], {}) == 50 * GIB
+
+
+def test_a_measurement_without_shared_space_replaces_one_with_it() -> None:
+    by_older_release = sev.SrMeasured(sr=SR, physical_size=50 * GIB, physical_utilisation=0)
+    pool = given(*a_pool(1), *an_sr(1), dataset(SR, 1, tank(1)), by_older_release).pool
+    assert unplanned_bytes(pool, pool.srs[SR], {}) == 50 * GIB
+
+
+def test_the_drift_of_a_large_pool_is_not_recorded_for_a_small_quota() -> None:
+    example = given(*a_pool(1), *an_sr(1), dataset(SR, 10, tank(5_000)))
+    usage = DirectoryUsage(size=10 * GIB, used=0, sr_uuid=SR_UUID, shared_space=tank(4_999))
+    example.when_host_reports(usage).then()
