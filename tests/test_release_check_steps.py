@@ -6,6 +6,7 @@ with every combination of the markers that they use.
 See docs/development/tests.md#the-release-check.
 """
 
+import importlib
 import itertools
 import re
 import shutil
@@ -120,6 +121,13 @@ def test_the_release_check_fits_its_time_and_shares_no_file_with_the_slow_tests(
     for gate, slow in itertools.product(GATE.steps, SLOW.steps):
         if gate.name == slow.name:
             assert all(gate.has_file(x) and not slow.has_file(x) for x in gate.paths), gate.name
+
+
+def test_the_release_check_selects_each_file_that_it_names_for_an_installed_pool() -> None:
+    for step in (x for x in GATE.steps if "installed" in x.markers):
+        for file in step.paths:
+            module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
+            assert step.has_markers([mark.name for mark in module.pytestmark]), file
 
 
 def test_ci_or_the_release_check_has_a_check_of_each_invariant() -> None:

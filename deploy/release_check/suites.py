@@ -33,7 +33,7 @@ PARTS: Final = {
         8,
         (
             *files_in("e2e/lab", "backups", "replicated_guests", "stale_replicas"),
-            *files_in("e2e/lab", "infrastructure_as_code", "stolen_keys"),
+            *files_in("e2e/lab", "infrastructure_as_code", "stolen_keys", "majority_lost"),
         ),
     ),
     "ceph-13": (2, files_in("e2e/lab", "ceph_fencing")),
@@ -49,7 +49,7 @@ PARTS: Final = {
         (
             *files_in("e2e/lab", "first_installation", "deploy_guide", "first_night"),
             *files_in("e2e/lab", "recovery_guides", "total_loss_guide", "log_guides"),
-            *files_in("e2e/lab", "pool_restore", "majority_lost", "reinstalled_machines"),
+            *files_in("e2e/lab", "pool_restore", "reinstalled_machines"),
             *files_in("e2e/lab", "replica_power_cuts", "network_partition", "xen_orchestra"),
         ),
     ),
