@@ -312,6 +312,15 @@ def test_a_change_of_leader_repeats_only_the_disk_whose_request_it_interrupts(
     target.copy(lose_leader_once)
     assert (target.last(), sorted(requested)) == (held, ["0", "1", "1"])
 
+    def lose_leader(_write: Write, disk: SnapshotDisk, *_arguments: Any) -> None:
+        requested.append(disk.device)
+        raise Unreachable("the leader does not respond")
+
+    requested.clear()
+    with pytest.raises(Unreachable):
+        target.copy(lose_leader)
+    assert max(map(requested.count, "01")) == 2
+
 
 class InterruptedTransfer(Exception):
     pass

@@ -29,18 +29,23 @@ TRANSFER_WAIT_TIMEOUT_S: Final = 24 * 3_600.0
 
 
 def retry_on_leader_change[T](
-    client: PoolClient, operation: Callable[[], T], notify: Callable[[str], object]
+    client: PoolClient,
+    operation: Callable[[], T],
+    notify: Callable[[str], object],
+    *,
+    changes_max: int = LEADER_CHANGES_MAX,
 ) -> T:
     """Return the result of `operation`, which is run again from the start after a leader change.
 
     Args:
         notify: Receives a message before each wait for a new leader.
+        changes_max: The number of leader changes that are tolerated.
 
     Raises:
         ClientError: The operation failed, the leader changed too often, or no leader responded
             within LEADER_WAIT_TIMEOUT_S.
     """
-    for _ in range(LEADER_CHANGES_MAX):
+    for _ in range(changes_max):
         try:
             return operation()
         except (ApiError, Unreachable) as error:

@@ -253,8 +253,11 @@ def _send_with_next_leader(
     disk: SnapshotDisk,
     new_monitor: MonitorFactory,
 ) -> None:
-    """Send a disk again if that fails with the leader, so that the VM's other disks are kept."""
-    retry_on_leader_change(client, partial(send, disk, new_monitor), progress.notify)
+    """Send a disk, and retry after a leader change, so that the VM's other disks are kept.
+
+    There is only one retry, because the caller also retries the whole backup.
+    """
+    retry_on_leader_change(client, partial(send, disk, new_monitor), progress.notify, changes_max=1)
 
 
 def _delete_working_snapshots(
