@@ -6,8 +6,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-# Git's patterns for the files that do not affect the behavior of an installed pool.
-NOT_PRODUCT: Final = ("tests", "docs", "bench", "*.md", "deploy/release_check")
+# Git's patterns for the check's own results, and for test files, whose changes are tracked singly.
+# Everything else counts as the product, because tests also run the guides and the benchmarks.
+NOT_PRODUCT: Final = (
+    *("tests/test_*.py", "tests/*/test_*.py"),
+    *("deploy/release_check/results.jsonl", "docs/reference/release-check.md"),
+)
 DIGEST_LENGTH: Final = 12
 
 

@@ -164,11 +164,12 @@ def test_it():
 
 
 def test_only_the_failed_or_discarded_files_run_again(project: Project) -> None:
-    project.add_tests(a=PASSES, b="def test_it(): import support; note(__name__)", c=PASSES)
+    project.add_tests(
+        a=PASSES, b="def test_it(): open('../tool').close(); note(__name__)", c=PASSES
+    )
     assert project.check() == 1
     seed = project.record().seed
-    (project.root / "tests/support.py").touch()
-    project.commit()
+    (project.root.parent / "tool").touch()
     assert project.check() == 1, "a failure stays"
     assert project.check("--discard", "tests/test_a.py") == 0
 
@@ -182,16 +183,16 @@ def test_only_the_failed_or_discarded_files_run_again(project: Project) -> None:
     assert all(project.entry(name).is_pending for name in "abc")
 
 
-def test_results_count_for_one_product_tree(project: Project) -> None:
+@pytest.mark.parametrize("file", ["product.py", "docs/guide.txt", "tests/support.py"])
+def test_results_count_for_one_product_tree(project: Project, file: str) -> None:
     project.add_tests(a=PASSES, b=PASSES)
     assert project.check() == 0
-    (project.root / "README.md").write_text("changed")
     project.add_tests(b=f"{PASSES}  # changed")
     assert project.check() == 0
     assert project.notes() == ["test_a", "test_b", "test_b"]
     assert project.record().commit == project.head()
 
-    (project.root / "product.py").touch()
+    (project.root / file).touch()
     project.commit()
     assert project.check("--list") == 3
     assert project.check() == 0
