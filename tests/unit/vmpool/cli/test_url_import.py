@@ -14,7 +14,7 @@ POLLS_MAX = 5
 
 
 class ChangedLeader:
-    """A client whose leader changes after the request. Only a begun import ever ends by itself."""
+    """A client whose leader then changes. Its task ends only if the import has started."""
 
     translate_errors = nullcontext
 
