@@ -28,7 +28,7 @@ from tests.support.backup_store import (
 from vmpool.backup.file_restore.files import run_with_nbd_disks
 from vmpool.backup.store import prune, recording
 from vmpool.backup.store.checksums import MANIFEST, DamagedFile, read_manifest, write_manifest
-from vmpool.backup.store.damage import DamagedBackup
+from vmpool.backup.store.damage import DamagedBackup, take_inventory
 from vmpool.backup.store.description import DESCRIPTION, Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.images import backing_image, commit_to_backing
@@ -86,6 +86,14 @@ def test_visible_damage_is_named_and_the_next_backup_is_full(
     new = vm.back_up({5: 4})
     assert backing_image(vm.image(new)) is None
     assert vm.restored_blocks(new) == vm.expected_blocks(new)
+
+
+def test_a_loop_of_backing_files_is_found_without_manifests(vm: BackedUpVm) -> None:
+    image = vm.image(backups_of(vm)[1])
+    image.write_bytes(image.read_bytes().replace(b"01-01T", b"01-03T"))
+    for backup in backups_of(vm):
+        (vm.store.path(backup) / MANIFEST).unlink()
+    assert "wrong backing file" in take_inventory(image.parents[1]).faults[image]
 
 
 def test_a_scrub_reads_shared_images_once_and_names_only_the_affected_points(
