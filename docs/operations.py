@@ -36,7 +36,8 @@ def operation_parts() -> list[str]:
         "The tests and this page come from [one table](../../tests/e2e/operation_matrix/table.py). "
         "Each test compares the content of every disk, snapshot and TPM, and then starts the VM "
         "and each of its snapshots. CI runs a sample on simulated hosts. The "
-        "[slow tests](../development/releases.md#run-the-release-check) run every combination there, and "
+        "[slow tests](../development/releases.md#run-the-release-check) run each kind of VM, power "
+        "state and operation there, with the types of storage in turn. They run "
         "each pair of values with real QEMU on local and shared directories, except for USB devices.",
     ]
 

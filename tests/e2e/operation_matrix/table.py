@@ -172,6 +172,18 @@ def all_cells() -> list[Cell]:
     return [cell for cell in every if not any(cell in each for each in IMPOSSIBLE)]
 
 
+def spread(storage_count: int) -> list[Cell]:
+    """Return the cells of each kind, state and operation on this many types of storage.
+
+    The types rotate. Even with one, each of them meets each pair of a state and an operation.
+    """
+
+    def turn(cell: Cell) -> int:
+        return sum([*type(value)].index(value) for value in cell) % len(Storage)
+
+    return [cell for cell in all_cells() if turn(cell) < storage_count]
+
+
 def pairwise(candidates: Sequence[Cell], *, is_short: bool = False) -> list[Cell]:
     """Return few of the candidates that together have each pair of values that any candidate has.
 
