@@ -22,9 +22,9 @@ WHOLE_STEPS: Final = (
 # The release check's part of other steps: its minutes without the setup, and its files.
 PARTS: Final = {
     "pools": (
-        5,
+        9,
         (
-            *files_in("e2e", "total_loss", "vmware_imports"),
+            *files_in("e2e", "pip_installation", "total_loss", "vmware_imports"),
             *files_in("e2e/clients", "real_clients"),
             *files_in("e2e/cluster", "crashes", "runbooks"),
         ),
