@@ -37,6 +37,7 @@ from vmpool.provider.schema import (
     Change,
     State,
     is_known,
+    upgrade_state,
     validate,
 )
 from vmpool.provider.session import Session
@@ -141,8 +142,8 @@ class _Provider:
             session.connect()
 
     def UpgradeResourceState(self, request: Any, response: Any) -> None:
-        stored, names = json.loads(request.raw_state.json), RESOURCES[request.type_name].attributes
-        response.upgraded_state.msgpack = _encode({name: stored.get(name) for name in names})
+        stored, resource = json.loads(request.raw_state.json), RESOURCES[request.type_name]
+        response.upgraded_state.msgpack = _encode(upgrade_state(resource.attributes, stored))
 
     def ReadResource(self, request: Any, response: Any) -> None:
         resource, state = RESOURCES[request.type_name], _decode(request.current_state)

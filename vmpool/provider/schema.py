@@ -109,6 +109,26 @@ def _describe(allowed: range | tuple[str, ...]) -> str:
     return " or ".join(map(repr, allowed))
 
 
+def upgrade_state(attributes: Attributes, stored: State) -> State:
+    """Return a stored state with exactly the attributes of this version, also in nested objects.
+
+    A new attribute gets its default, because a plan without a refresh would take null for a change,
+    which may replace the object. If it has none, it is null until the refresh.
+    """
+    return {
+        name: _upgrade(attribute, stored.get(name, known(attribute.default)))
+        for name, attribute in attributes.items()
+    }
+
+
+def _upgrade(attribute: Attribute, value: Any) -> Any:
+    if value is None or not isinstance(nested := attribute.type, dict):
+        return value
+    if attribute.keys:
+        return {key: _upgrade(Attribute(nested), item) for key, item in value.items()}
+    return upgrade_state(nested, value)
+
+
 def plan_values(attributes: Attributes, prior: State, config: State) -> State:
     """Return the planned attributes of an object. `prior` is {} if the object is new."""
     return {name: _plan(x, prior.get(name), config.get(name)) for name, x in attributes.items()}
