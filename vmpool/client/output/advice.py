@@ -1,5 +1,6 @@
 """Explains a XenAPI error in one line, with the texts of shared/xenapi/advice.py."""
 
+import re
 from typing import Final
 
 from shared.xenapi.advice import ADVICE, ErrorParameter, template_for
@@ -37,6 +38,11 @@ UNKNOWN_SETTING_ADVICE: Final = (
     "finish the update of the pool."
 )
 
+SEVERAL_ADDRESSES_ADVICE: Final = (
+    "the leader accepts only one static address, because it runs an older version of vmpool. Finish "
+    "the update of the pool, and then repeat the command."
+)
+
 # SR_BACKEND_FAILURE with the status DISK_LOCKED.
 DISK_LOCKED_ADVICE: Final = (
     "a disk is locked by another process ({2}). After a host failure, an NFS server retains that "
@@ -45,13 +51,20 @@ DISK_LOCKED_ADVICE: Final = (
 )
 
 
-def _has_surplus_parameters(refusal: ApiError) -> bool:
-    """Return whether a method takes fewer parameters than this version of vmpool has sent."""
+def _old_leader_template(refusal: ApiError) -> str | None:
+    """Return the template for a call that only an older leader refuses in this way, or None."""
     match refusal.description:
-        case ["MESSAGE_PARAMETER_COUNT_MISMATCH", _, expected, received]:
-            return expected.isdecimal() and received.isdecimal() and int(received) > int(expected)
+        case ["MESSAGE_PARAMETER_COUNT_MISMATCH", _, expected, received] if (
+            expected.isdecimal() and received.isdecimal() and int(received) > int(expected)
+        ):
+            return ADVICE["MESSAGE_METHOD_UNKNOWN"].replace("{1}", "this form of {1}")
+        case [_, _, _, "unknown schedule setting"]:
+            return UNKNOWN_SETTING_ADVICE
+        # Version 0.3.0 quotes the whole list, and later ones only the invalid address.
+        case ["INVALID_VALUE", "cloud_init.address", why] if re.match(r"'[^' ]+ [^']+' \(", why):
+            return SEVERAL_ADDRESSES_ADVICE
         case _:
-            return False
+            return None
 
 
 def _power_state_template(method: str, expected: str, actual: str) -> str:
@@ -70,7 +83,7 @@ def explain(refusal: ApiError) -> str:
     References are replaced by the names that `add_names` has stored in the error.
     """
     words = [ErrorParameter(word or "empty") for word in readable_parameters(refusal.description)]
-    template = template_for(refusal.description)
+    template = _old_leader_template(refusal) or template_for(refusal.description)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
         template = DISK_LOCKED_ADVICE
     elif refusal.code.startswith("SR_BACKEND_FAILURE_"):
@@ -79,10 +92,6 @@ def explain(refusal: ApiError) -> str:
         template = _power_state_template(refusal.method, words[2], words[3])
     elif refusal.code == "OPERATION_BLOCKED" and words[-1].startswith(STAGING_BLOCK):
         template = ADVICE[refusal.code].partition(" To allow a deletion")[0]
-    elif _has_surplus_parameters(refusal):
-        template = ADVICE["MESSAGE_METHOD_UNKNOWN"].replace("{1}", "this form of {1}")
-    elif words[3:] == ["unknown schedule setting"]:
-        template = UNKNOWN_SETTING_ADVICE
     elif refusal.code == "PCI_DEVICE_UNAVAILABLE" and len(words) == 4:
         words[2] = ErrorParameter(describe_obstacle(*refusal.description[2:]))
     login = decode_login_refusal(refusal.description[1:])

@@ -12,9 +12,11 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.generation_events import SrRollbackDetected
 from pool_master.core.log.restore_events import SrCompared, VdisVerified
 from pool_master.core.reconciler.host_death import decide_declare_dead
+from pool_master.core.rules.hardware.cloud_init import CloudInit, validate_cloud_init
 from pool_master.core.state.sr_generation import SrRollback
 from shared.xenapi.advice import ADVICE
 from shared.xenapi.enums import VbdMode, VbdType
+from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL, SrRef, derive_ref
 from tests.support.facts import (
     HOST,
@@ -371,3 +373,12 @@ def test_a_failed_login_blames_the_password_only_if_it_was_wrong() -> None:
     reason = "the recovery code is wrong or was already used: try another one"
     assert explained(reason, "other").endswith(f"anna cannot log in: {reason}.")
     assert explained("has no role in this pool", "other").endswith("has no role in this pool.")
+
+
+def test_only_an_old_leader_that_refuses_several_addresses_is_blamed_on_the_update() -> None:
+    reason = "'192.0.2.7/24 2001:db8::7/64' (expected a host address such as 192.0.2.10/24)"
+    assert "Finish the update" in explain(ApiError(["INVALID_VALUE", "cloud_init.address", reason]))
+
+    with pytest.raises(InvalidValue) as refused:
+        validate_cloud_init(CloudInit(address="192.0.2.7/24 2001:db8::7/640"))
+    assert "cannot be '2001:db8::7/640'" in explain(ApiError(refused.value.description))
