@@ -8,7 +8,7 @@ from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
-from shared.xenapi.errors import HostImpaired, VmRequiresSr, XenApiError
+from shared.xenapi.errors import HostImpaired, VmIncompatibleWithThisHost, VmRequiresSr, XenApiError
 from shared.xenapi.refs import SrRef
 
 # The maximum number of hosts that one sentence lists.
@@ -39,6 +39,8 @@ def describe_obstacle(pool: Pool, vm: Vm, error: XenApiError) -> str:
     """Return a host's `error` as a predicate, such as "is disabled"."""
     if isinstance(error, HostImpaired):
         return f"is degraded ({error.cause})"
+    if isinstance(error, VmIncompatibleWithThisHost):
+        return f"refuses the VM ({error.parameters[2]})"
     if isinstance(error, VmRequiresSr):
         sr = pool.srs[SrRef(error.parameters[1])]
         images = (pool.vdis.get(vbd.config.VDI) for vbd in vbds_of_vm(pool, vm.ref))

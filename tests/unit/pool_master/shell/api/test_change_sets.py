@@ -237,6 +237,10 @@ def a_vm_on_local_storage() -> Example:
         (("VM.resize", VM, 0, 64), "host-1 has too few CPUs"),
         (("VM.resize", VM, 512 * GIB, 0), "host-1 has too little memory"),
         (("VBD.create", vbd_record(vdi=OTHER_VDI, userdevice="1")), "host-1 cannot access"),
+        (
+            ("VM.add_to_HVM_boot_params", VM, "firmware", "uefi"),
+            "host-1 refuses the VM (the host has no UEFI",
+        ),
     ],
 )
 def test_a_change_that_takes_the_last_host_needs_force(call: tuple[Any, ...], reason: str) -> None:
