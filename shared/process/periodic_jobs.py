@@ -17,6 +17,8 @@ from msgspec import Struct
 log = structlog.get_logger(__name__)
 
 STATE_WRITE_INTERVAL_S: Final = 60.0
+# Until the first write, `vmpool doctor` takes the file of the previous process for a hang.
+FIRST_STATE_WRITE_S: Final = 1.0
 # The file with the job states, in the data directory of a service.
 JOB_STATES_FILE: Final = "jobs.json"
 
@@ -135,7 +137,12 @@ class PeriodicJobs:
         finally:
             self.states.pop(schedule.name, None)
 
-    @periodic("job state file", every_s=STATE_WRITE_INTERVAL_S, expected=(OSError,))
+    @periodic(
+        "job state file",
+        every_s=STATE_WRITE_INTERVAL_S,
+        first_s=FIRST_STATE_WRITE_S,
+        expected=(OSError,),
+    )
     async def write_states(self, directory: Path) -> None:
         """Write all job states to a file for `vmpool doctor`, with times relative to now."""
         now = asyncio.get_running_loop().time()

@@ -4,8 +4,11 @@ import asyncio
 import os
 from pathlib import Path
 
+import pytest
+
 from shared.process.background import in_background
 from shared.process.periodic_jobs import JOB_STATES_FILE, JobState, PeriodicJobs, periodic
+from tests.support.inline_threads import run_inline
 from vmpool.machine.doctor.local_master import OVERDUE_S, check_periodic_jobs
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -67,3 +70,16 @@ async def test_an_operator_reads_which_jobs_fail_or_hang(tmp_path: Path) -> None
     os.utime(tmp_path / JOB_STATES_FILE, (written, written))
     (silent,) = check_periodic_jobs(tmp_path, "vmpool-master")
     assert silent.text.startswith("vmpool-master has not updated its job status for 6 min")
+
+
+@virtual
+async def test_a_service_that_starts_after_a_long_outage_is_not_taken_for_hung(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at_work = PeriodicJobs()
+    (tmp_path / JOB_STATES_FILE).write_text("{}")
+    os.utime(tmp_path / JOB_STATES_FILE, (0, 0))
+    monkeypatch.setattr(asyncio, "to_thread", run_inline)
+    async with in_background(at_work.runner(at_work.write_states, tmp_path)):
+        await asyncio.sleep(2)
+    assert [each.level for each in check_periodic_jobs(tmp_path, "vmpool-master")] == ["ok"]
