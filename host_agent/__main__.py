@@ -1,13 +1,14 @@
-"""The entry point of `vmpool-agent`, which assembles the agent and runs it.
+"""Assembles the agent and runs it. `vmpool-agent` gets here through service.py.
 
 Exit codes:
 
 - 0: stopped by a signal.
-- 1: an internal error, with its traceback.
+- 1: an internal error, with its traceback, or an exit that still waits for stalled storage.
 - 2: the configuration is invalid.
 - 3: an external resource is unavailable (the journal, a port or the watchdog, or NATS on a host
   without guests).
 - 4: another agent is using the same data directory.
+- Above 128: killed by the signal with that number minus 128.
 
 On SIGTERM or SIGINT the agent stops accepting commands and exits. The next agent resumes the
 commands in progress. Guests keep running until the watchdog's deadline.
@@ -98,7 +99,6 @@ from host_agent.shell.qemu.variable_copies import VariableCopies
 from host_agent.shell.reports.host_facts import publish_facts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import RequestRouter, serving_requests
-from host_agent.shell.storage.exit_flush import flush_shared_files
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
@@ -128,7 +128,7 @@ CONNECT_TIMEOUT_S: Final = 30.0
 AUTO: Final = "auto"
 JOURNAL: Final = "journal.sqlite"
 INSTALLED_DATA_DIR: Final = Path("/var/lib/vmpool/agent")
-GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images, shared_mounts, flush_shared_files)
+GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images, shared_mounts)
 
 log = structlog.get_logger(__name__)
 
@@ -594,7 +594,7 @@ def main() -> None:
         if sys.exception():
             traceback.print_exc()
         # A normal exit would wait for the threads that are blocked on stalled storage. The next
-        # agent could then not renew the lease.
+        # agent could then not renew the lease (see also stuck_exit.py).
         os._exit(code)
 
 

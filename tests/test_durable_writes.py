@@ -33,6 +33,7 @@ EXEMPT: Final = {
         f"{AGENT}networks/enforcement.py",
         f"{AGENT}streams/packing.py",
         "shared/process/priority.py",
+        "shared/process/stuck_exit.py",
         "shared/untrusted/sandbox.py",
     ),
     "writes files that are not needed after a reboot": (

@@ -401,6 +401,7 @@ FORKING_MODULES: Final = (
     "host_agent/shell/lease/watchdog.py",
     "host_agent/shell/networks/neighbour.py",
     "shared/process/launcher_client.py",
+    "shared/process/stuck_exit.py",
     "shared/untrusted/sandbox.py",
     "shared/process/supervision.py",
 )

@@ -360,8 +360,6 @@ class Agent:
         freezing them.
         """
         if not self._may_stop.is_set() and not await self._power.is_stopping():
-            if self._guest_files is not None:
-                await self._guest_files.flush_own()
             await self.lease.request_restart_grace()
             return
         log.info("agent.evacuating")

@@ -10,6 +10,23 @@ _OWN_TABLE: Final = Path("/proc/self/mountinfo")
 # What guests can write between two measurements of free space.
 MEASUREMENT_GAP_BYTES: Final = 128 << 20
 _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
+# Only one host at a time can mount these. Any other type is assumed to be shared.
+LOCAL_FILE_SYSTEMS: Final = frozenset(
+    {
+        "bcachefs",
+        "btrfs",
+        "ext2",
+        "ext3",
+        "ext4",
+        "f2fs",
+        "jfs",
+        "overlay",
+        "rootfs",
+        "tmpfs",
+        "xfs",
+        "zfs",
+    }
+)
 
 
 class Mount(NamedTuple):
@@ -27,10 +44,13 @@ def read_mounts(table: Path = _OWN_TABLE) -> list[Mount]:
     Raises:
         OSError: The table cannot be read.
     """
-    # Any user can name a FUSE mount. The kernel leaves most line breaks in a name unescaped, and
-    # does not check its encoding.
-    lines = table.read_bytes().decode(errors="replace").split("\n")
-    return [_parse(line) for line in lines if line]
+    return [_parse(line) for line in _read_lines(table)]
+
+
+def local_mount_ids() -> set[int]:
+    """Return the IDs of the mounts of local file systems, as in a descriptor's `mnt_id`."""
+    lines = _read_lines(_OWN_TABLE)
+    return {int(x.partition(" ")[0]) for x in lines if _parse(x).type in LOCAL_FILE_SYSTEMS}
 
 
 def mounts_by_path() -> dict[str, Mount]:
@@ -59,6 +79,12 @@ def mount_of(file: str, mounts: Collection[str]) -> str:
     """Return the innermost of the mount points that contains `file`, or "/" if none does."""
     path = Path(file)
     return next((str(x) for x in (path, *path.parents) if str(x) in mounts), "/")
+
+
+def _read_lines(table: Path) -> list[str]:
+    # Any user can name a FUSE mount. The kernel leaves most line breaks in a name unescaped, and
+    # does not check its encoding.
+    return [line for line in table.read_bytes().decode(errors="replace").split("\n") if line]
 
 
 def _parse(line: str) -> Mount:

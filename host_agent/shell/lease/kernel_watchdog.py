@@ -23,8 +23,8 @@ Details of the search:
   otherwise reports a fault.
 - Opening a device arms it, so the watchdog keeps trying to disarm one that proves unusable. It
   disables the pretimeout, at which `hpwdt` makes the kernel panic.
-- The agent searches only on a machine that is provably its own: as `vmpool-agent.service`, a child
-  of init, in init's namespaces and root directory. A container, a lab or a host without systemd
+- The agent searches only on a machine that is provably its own: as `vmpool-agent.service`, started
+  by init, in init's namespaces and root directory. A container, a lab or a host without systemd
   needs an explicit `watchdog_device`.
 - Without `CONFIG_WATCHDOG_SYSFS` it uses only `softdog`, and cannot see whether another program has
   loaded that with `nowayout`. It never sees `soft_noboot`.
@@ -45,6 +45,7 @@ from typing import Final
 
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.process.programs import run_for_error, run_program
+from shared.process.stuck_exit import SERVICE_PIDS
 
 SEARCH_INTERVAL_S: Final = 60.0
 # A host without a device tries the refused ones again after this time.
@@ -76,7 +77,7 @@ def owns_machine(root: Path = Path("/")) -> bool:
     try:
         groups = (own / "cgroup").read_text().splitlines()
         return (
-            os.getppid() == 1
+            (SERVICE_PIDS.supervisor or os.getppid()) == 1
             and any(line.endswith(f"/{UNIT}") for line in groups)
             and all((own / "ns" / x).stat().st_ino == n for x, n in INITIAL_NAMESPACES.items())
             and all((own / x).samefile(init / x) for x in ("root", "ns/net", "ns/uts"))

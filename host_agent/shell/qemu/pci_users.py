@@ -32,6 +32,7 @@ from shared.hardware.pci import PciObstacle
 from shared.limits.names import is_uuid
 from shared.process.mounts import read_mounts
 from shared.process.programs import program_output, run_program
+from shared.process.stuck_exit import SERVICE_PIDS
 from shared.storage.luns import SHARED_GROUP_PREFIX
 
 PROBE_TIMEOUT_S: Final = 5.0
@@ -153,8 +154,9 @@ class HostUsage:
         return None
 
     def _is_open(self, node: str) -> bool:
-        # This process opens disks to probe them.
-        others = (pid for pid in self._open_files.get(node, ()) if pid != os.getpid())
+        # This process opens disks to probe them, and its closer shows the same descriptors.
+        own = (os.getpid(), SERVICE_PIDS.closer)
+        others = (pid for pid in self._open_files.get(node, ()) if pid not in own)
         return any(
             _UDEV_CGROUP not in read_attribute(self._root / f"proc/{x}/cgroup") for x in others
         )

@@ -21,30 +21,13 @@ from host_agent.shell.lease.watchdog_guests import (
     is_frozen,
 )
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
-from shared.process.mounts import mount_of, read_mounts
+from shared.process.mounts import LOCAL_FILE_SYSTEMS, mount_of, read_mounts
 from shared.protocol.fencing_exemptions import UnboundGuests
 
 _GUEST: Final = re.compile(rb"\0-name\0guest=([^,\0]+).*\0-uuid\0([0-9a-f-]{36})\0", re.DOTALL)
 
 # The kernel's pseudo-files, and deleted files, which no longer have a path.
 _IGNORED_PATHS: Final = re.compile(r"/(dev|proc|sys|memfd:.*)(/|$)|.* \(deleted\)$")
-# Only one host at a time can mount these. Any other type is assumed to be shared.
-_LOCAL_FILE_SYSTEMS: Final = frozenset(
-    {
-        "bcachefs",
-        "btrfs",
-        "ext2",
-        "ext3",
-        "ext4",
-        "f2fs",
-        "jfs",
-        "overlay",
-        "rootfs",
-        "tmpfs",
-        "xfs",
-        "zfs",
-    }
-)
 
 
 class QemuProcess(NamedTuple):
@@ -118,16 +101,14 @@ def is_iso(file: str) -> bool:
 
 def shared_mounts() -> set[str]:
     """Return the mount points of the file systems whose locks other hosts may see."""
-    return {
-        mount for mount, kind in _file_system_types().items() if kind not in _LOCAL_FILE_SYSTEMS
-    }
+    return {mount for mount, kind in _file_system_types().items() if kind not in LOCAL_FILE_SYSTEMS}
 
 
 def is_on_local_file_system(file: str) -> bool:
     """Return whether a file, after resolving links, is on a file system that only this host has."""
     path, types = Path(os.path.realpath(file)), _file_system_types()
     mounts = (str(parent) for parent in (path, *path.parents) if str(parent) in types)
-    return types.get(next(mounts, "")) in _LOCAL_FILE_SYSTEMS
+    return types.get(next(mounts, "")) in LOCAL_FILE_SYSTEMS
 
 
 def _file_system_types() -> dict[str, str]:

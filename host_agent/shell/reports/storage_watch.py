@@ -13,7 +13,6 @@ from threading import Thread
 from typing import Final, NamedTuple
 
 import anyio
-import anyio.lowlevel
 
 from host_agent.shell.qemu.processes import is_iso
 from shared.protocol.messages import StorageStalled
@@ -27,15 +26,11 @@ Mounts = Mapping[str, Mapping[str, str]]
 
 
 class GuestFiles(NamedTuple):
-    """Functions that list the guests' mounts and images, and the shared file systems.
-
-    `flush_own` waits for the shared file systems on which the agent itself writes files.
-    """
+    """Functions that list the guests' mounts and images, and the shared file systems."""
 
     mounts: Callable[[], Mounts]
     images: Callable[[], list[Path]]
     shared_mounts: Callable[[], Collection[str]]
-    flush_own: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint
 
 
 class StorageWatch:

@@ -45,8 +45,10 @@ class Program:
             'address = "127.0.0.1"\n'
         )
 
-    def start(self, pass_fds: tuple[int, ...] = ()) -> subprocess.Popen[bytes]:
-        arguments = [sys.executable, "-m", "host_agent", "--config", str(self.config)]
+    def start(
+        self, pass_fds: tuple[int, ...] = (), *, entry: tuple[str, ...] = ("-m", "host_agent")
+    ) -> subprocess.Popen[bytes]:
+        arguments = [sys.executable, *entry, "--config", str(self.config)]
         with (self.folder / "log").open("ab") as log:
             return subprocess.Popen(arguments, stderr=log, pass_fds=pass_fds)
 

@@ -13,7 +13,8 @@ from tests.support.linux.machine import run_under_linux
 
 TIMEOUT_S: Final = 600
 CHECK: Final = (
-    "from host_agent.shell.lease.kernel_watchdog import *; print('owns:', owns_machine())"
+    "from host_agent.shell.lease.kernel_watchdog import *; from shared.process.stuck_exit import *; "
+    "split_service(); print('owns:', owns_machine())"
 )
 # Each check runs as a child of the init process. A reset would boot the kernel again, so softdog
 # panics instead.

@@ -28,6 +28,7 @@ from host_agent.shell.lease.kernel_watchdog import (
 )
 from host_agent.shell.lease.watchdog_guests import GuestTracker
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
+from shared.process.stuck_exit import SERVICE_PIDS
 from tests.support.pool import until
 from tests.unit.host_agent.shell.lease.manual_watchdog import Clock, failing
 
@@ -319,6 +320,15 @@ def test_a_child_of_the_service_does_not_own_the_machine(
 ) -> None:
     monkeypatch.setattr(os, "getppid", lambda: 2)
     assert not owns_machine(server)
+
+
+@pytest.mark.parametrize("supervisor", [1, 3])
+def test_the_agent_owns_the_machine_if_init_has_started_its_main_process(
+    supervisor: int, server: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "getppid", lambda: 2)
+    monkeypatch.setattr(SERVICE_PIDS, "supervisor", supervisor)
+    assert owns_machine(server) is (supervisor == 1)
 
 
 def test_only_an_installed_agent_on_its_own_machine_selects_a_device(

@@ -16,6 +16,7 @@ from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from host_agent.shell.qemu import pci_bus, pci_users
 from host_agent.shell.qemu.pci_bus import PciBus
 from shared.hardware.pci import PCI_DEVICES_MAX, PciAssignment, PciDevice, PciObstacle
+from shared.process.stuck_exit import SERVICE_PIDS
 from shared.protocol.firmware import UefiConfig
 from shared.protocol.messages import DomainConfig
 from shared.xenapi.errors import PciDeviceInUse, PciDeviceMissing, PciDeviceUnavailable
@@ -229,6 +230,16 @@ def test_idle_and_reserved_functions_can_be_passed_through(machine: FakeMachine)
     machine.interface(machine.function("04:00.0", sysfs.NIC), "unused0")
     write(machine.function("05:00.0", sysfs.VGA, driver="vfio-pci"), boot_vga="1")
     assert {device.obstacle for device in devices(machine).values()} == {None}
+
+
+def test_a_node_that_only_the_closer_has_open_is_unused(
+    machine: FakeMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    function = machine.function("03:00.0", sysfs.VGA)
+    machine.device(function / "drm/renderD128", "drm", node="dri/renderD128")
+    closer = machine.process("vmpool-agent", "/dev/dri/renderD128")
+    monkeypatch.setattr(SERVICE_PIDS, "closer", closer)
+    assert devices(machine)["03:00.0"].obstacle is None
 
 
 def test_an_interface_counts_as_used_if_the_addresses_are_unknown(
