@@ -3,8 +3,10 @@
 They never become a separate line, argument, command or path.
 """
 
+from collections import deque
 from itertools import cycle
 from pathlib import Path
+from typing import Final
 
 import pytest
 
@@ -13,6 +15,9 @@ from tests.fuzz.agent_output import assert_harmless
 from tests.fuzz.pools import fuzzed_pool
 from tests.fuzz.texts import HOSTILE, HostileTexts, messages
 
+# Every controller has seen the last strings after this time.
+SETTLE_DELAY_S: Final = 16.0
+
 
 @pytest.mark.parametrize(
     "texts_per_map", [1, pytest.param(len(HOSTILE), marks=pytest.mark.nightly)]
@@ -20,15 +25,18 @@ from tests.fuzz.texts import HOSTILE, HostileTexts, messages
 def test_no_method_lets_a_string_inject_anything_into_hosts(
     tmp_path: Path, texts_per_map: int
 ) -> None:
-    with fuzzed_pool(1) as pool:
-        texts = HostileTexts(pool, texts_per_map)
-        texts.listen()
-        for name in messages():
-            texts.try_message(name)
-        pool.assert_well("all messages")
-    texts.assert_plain()
-    for action in texts.told:
-        assert_harmless(action, tmp_path)
+    pending, map_texts = deque(messages()), cycle(HOSTILE)
+    while pending:
+        with fuzzed_pool(1) as pool:
+            texts = HostileTexts(pool, texts_per_map, map_texts)
+            texts.listen()
+            while pending and not texts.is_crowded:
+                texts.try_message(name := pending.popleft())
+            pool.pool.wait(SETTLE_DELAY_S)
+            pool.assert_well(f"the messages up to {name}")
+        texts.assert_plain()
+        for action in texts.told:
+            assert_harmless(action, tmp_path)
 
 
 @pytest.mark.parametrize("texts_per_field", [1, pytest.param(4, marks=pytest.mark.nightly)])

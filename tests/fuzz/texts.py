@@ -27,7 +27,7 @@ from pool_master.shell.http.calls import Call, Success
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import HostAction, HostCommand
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.refs import NULL
+from shared.xenapi.refs import NULL, VmRef
 from tests.fuzz.agent_output import MARK
 from tests.fuzz.pools import LEFT_OUT, NEW_DISK, NEW_DRIVE, FuzzedPool
 from tests.support.facts import ALICE
@@ -57,6 +57,8 @@ HOSTILE: Final = (
 # Any key of a map, in the name of a place.
 ANY_KEY: Final = ":*"
 UNKNOWN: Final = ("nobody-knows-it",)
+# A pool with more VMs, disks and SRs is replaced, because its controllers slow down every call.
+OBJECTS_MAX: Final = 100
 # What some messages need before they look at a text.
 RECORDS: Final[Mapping[str, Mapping[str, Any]]] = {
     "VM": NEW_VM,
@@ -221,17 +223,18 @@ class HostileTexts:
     """Sends hostile strings to API methods, and records the resulting commands to hosts.
 
     Attributes:
-        texts_per_map: how many strings of HOSTILE are tried under every known key of a map. The
-            next map gets the next strings. All other inputs always get all strings.
+        texts_per_map: how many strings of HOSTILE are tried under every known key of a map. All
+            other inputs always get all strings.
+        map_texts: an endless cycle of HOSTILE, from which each map gets the next strings.
         given: the input and the string that each number stands for.
         told: the actions for hosts that contain one of the strings.
     """
 
     fuzzed: FuzzedPool
     texts_per_map: int = len(HOSTILE)
+    map_texts: Iterator[str] = field(default_factory=lambda: cycle(HOSTILE))
     given: list[str] = field(default_factory=list)
     told: list[HostAction] = field(default_factory=list)
-    _map_texts: Iterator[str] = field(default_factory=lambda: cycle(HOSTILE))
 
     def listen(self) -> None:
         """Hear what hosts are told."""
@@ -262,6 +265,11 @@ class HostileTexts:
         """The pool as its leader has it."""
         return self.fuzzed.pool.cluster.masters[0].pool
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether the calls have created more than OBJECTS_MAX objects."""
+        return len(self.pool.vms) + len(self.pool.vdis) + len(self.pool.srs) > OBJECTS_MAX
+
     def try_message(self, name: str) -> None:
         """Give each text to each place of a message, and have hosts use what it has made or changed."""
         parameters = method_table()[name][1].parameters
@@ -276,7 +284,7 @@ class HostileTexts:
         has_any_key = place.endswith(f"{ANY_KEY})")
         if has_any_key and not self._is_taken(opening, "x", UNKNOWN):
             return  # It has only keys of its own.
-        for text in islice(self._map_texts, self.texts_per_map) if has_any_key else HOSTILE:
+        for text in islice(self.map_texts, self.texts_per_map) if has_any_key else HOSTILE:
             self.given.append(f"{place} = {text!r}")
             marked = text.replace(MARK, f"{MARK}{len(self.given) - 1}x")
             if has_any_key:
@@ -296,7 +304,25 @@ class HostileTexts:
         values = opening.filled(text, keys)
         call = Call(method=opening.message, parameters=[self.fuzzed.pool._ref, *values])
         outcome = self.fuzzed.ask(call)
-        return isinstance(outcome, Success) and self._is_usable([outcome.value, *values])
+        is_taken = isinstance(outcome, Success) and self._is_usable([outcome.value, *values])
+        self._clean_platform()
+        return is_taken
+
+    def _clean_platform(self) -> None:
+        """Remove the texts from the VM's platform, where one could prevent all later starts.
+
+        VM.set_platform alone is not enough, because it keeps the keys that the pool manages.
+        """
+
+        def marked_keys() -> list[str]:
+            vm = self.pool.vms.get(VmRef(self._vm))
+            return [key for key, text in vm.config.platform.items() if MARK in text] if vm else []
+
+        if marked_keys():
+            self.fuzzed.pool.call("VM.set_platform", self._vm, {})
+        for key in marked_keys():
+            self.fuzzed.pool.call("VM.remove_from_platform", self._vm, key)
+        assert not marked_keys()
 
     def _is_usable(self, values: list[Any]) -> bool:
         """Plan the start of a VM with these devices, networks and disks, as far as they are some."""
