@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.sim.planted.catalog import STALE_DISKS, seeds_that_see
 from vmpool.simulator.faults.draw import draw_faults
 from vmpool.simulator.faults.pool_restore import PoolRestore
 from vmpool.simulator.runs.simulation import simulate
@@ -41,11 +40,6 @@ def test_no_backup_is_stale_with_a_worker_on_each_of_three_masters(seed: int) ->
     )
     outcome = simulate(seed, config)
     assert not outcome.violations, str(outcome)
-
-
-def test_a_pool_that_trusts_its_restored_log_is_caught() -> None:
-    seen = seeds_that_see(STALE_DISKS)
-    assert any(text.startswith(STALE_DISKS.seen_by) for text in seen), seen
 
 
 def test_only_seeds_that_ask_for_it_restore_the_pool_within_their_fault_phase() -> None:

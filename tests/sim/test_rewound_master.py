@@ -13,7 +13,6 @@ from shared.protocol.log_mark import LogMark
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import VmRef
-from tests.sim.planted.catalog import IGNORED_MARKS, seeds_that_see
 from tests.sim.rewinds import call, guests, rewinds, run, start_on, take_images
 from vmpool.simulator.clients.client import Refused
 from vmpool.simulator.faults.rewound_master import MasterImages
@@ -249,9 +248,3 @@ def test_a_discarded_command_ends_its_task_and_its_advice_works(
 def test_invariants_hold_across_a_rewind(seed: int) -> None:
     outcome = simulate(seed, SimulationConfig(restores_pool=True, rewinds_masters=True))
     assert not outcome.violations, str(outcome)
-
-
-@pytest.mark.nightly
-def test_a_pool_that_ignores_the_marks_of_its_hosts_is_caught() -> None:
-    seen = seeds_that_see(IGNORED_MARKS)
-    assert any(text.startswith(IGNORED_MARKS.seen_by) for text in seen), seen

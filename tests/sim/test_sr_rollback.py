@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.sim.planted.catalog import OLDER_SR, seeds_that_see
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.world.config import SimulationConfig
 
@@ -13,8 +12,3 @@ CONFIG = SimulationConfig(restores_pool=True, rolls_back_srs=True, keeps_log=Tru
 def test_invariants_hold_while_an_sr_is_an_older_copy(seed: int) -> None:
     outcome = simulate(seed, CONFIG)
     assert not outcome.violations, str(outcome)
-
-
-def test_a_host_that_does_not_check_generations_is_caught() -> None:
-    seen = seeds_that_see(OLDER_SR)
-    assert any(text.startswith(OLDER_SR.seen_by) for text in seen), seen

@@ -35,23 +35,21 @@ class Bug:
     installs_vms: bool = False
 
 
-STALE_DISKS: Final = Bug(
-    name="trusts_the_disks_of_a_restored_log", seen_by="47 ", kinds=(), restores_pool=True
-)
-IGNORED_MARKS: Final = Bug(
-    name="ignores_the_marks_of_hosts",
-    seen_by=("1 ", "47 "),
-    kinds=(),
-    restores_pool=True,
-    rewinds_masters=True,
-)
-OLDER_SR: Final = Bug(
-    name="uses_an_sr_without_checking_its_generation", seen_by="62 ", kinds=(), rolls_back_srs=True
-)
 BUGS: Final = (
-    OLDER_SR,
-    STALE_DISKS,
-    IGNORED_MARKS,
+    Bug(
+        name="uses_an_sr_without_checking_its_generation",
+        seen_by="62 ",
+        kinds=(),
+        rolls_back_srs=True,
+    ),
+    Bug(name="trusts_the_disks_of_a_restored_log", seen_by="47 ", kinds=(), restores_pool=True),
+    Bug(
+        name="ignores_the_marks_of_hosts",
+        seen_by=("1 ", "47 "),
+        kinds=(),
+        restores_pool=True,
+        rewinds_masters=True,
+    ),
     Bug(name="takes_old_marks_for_lost_records", seen_by="61 "),
     Bug(name="forgets_the_disks_of_an_installation", seen_by="55 ", kinds=(), installs_vms=True),
     Bug(name="collects_found_disks_as_garbage", seen_by="47 ", kinds=(), restores_pool=True),
