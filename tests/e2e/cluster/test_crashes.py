@@ -286,19 +286,6 @@ def crash_agents(stage: Bench, moments: Iterable[str]) -> None:
         assert record["power_state"] == "Halted"
 
 
-def test_operations_survive_the_crash_of_any_part(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each kind of crash once; the simulator goes through all moments, and so do the tests below, for minutes."""
-    with bench(tmp_path, monkeypatch) as stage:
-        crash_starts(stage, product(["self"], ["after_append:OperationAccepted", "after_dispatch"]))
-        crash_migrations(
-            stage,
-            [("self", "before_append:VmMigrated"), ("nats", "after_append:OperationAdvanced")],
-        )
-        crash_agents(stage, ["before_outcome"])
-
-
 @pytest.mark.nightly
 def test_start_on_survives_the_master_at_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
