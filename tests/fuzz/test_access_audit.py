@@ -425,6 +425,7 @@ def test_only_a_machine_of_the_pool_can_report_the_address_of_a_client(audited: 
     ]
 
 
+@pytest.mark.nightly
 def test_an_idle_web_ui_and_xen_orchestra_add_at_most_10_events_in_an_hour(
     audited: Audited,
 ) -> None:

@@ -28,6 +28,7 @@ def replace_leader(cluster: RunningCluster) -> None:
     until(lambda: first in cluster.standbys(), what="the old leader follows")
 
 
+@pytest.mark.nightly
 def test_a_schedule_runs_once_if_the_leader_dies_when_it_is_due(cluster: RunningCluster) -> None:
     vm = create(cluster, "timed")
     due = (datetime.now(UTC) + timedelta(seconds=75)).replace(second=0, microsecond=0)
