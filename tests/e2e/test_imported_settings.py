@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 from shared.xenapi.varstored import decode_variables
@@ -71,14 +71,22 @@ def without_identity(xenapi: Any, vm: Any) -> list[str]:
     return [IDENTITY.sub("", str(field)) for record in records for field in record.items()]
 
 
+@pytest.mark.parametrize(
+    "phases",
+    [
+        pytest.param([Phase.explicit], id="all and no parts"),
+        pytest.param([Phase.generate, Phase.shrink], id="random parts", marks=pytest.mark.nightly),
+    ],
+)
 def test_both_routes_create_the_same_records(
-    pool: RunningPool, xenapi: Any, tmp_path: Path
+    pool: RunningPool, xenapi: Any, tmp_path: Path, phases: list[Phase]
 ) -> None:
-    @settings(max_examples=4, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=4, phases=phases, deadline=None, suppress_health_check=list(HealthCheck))
     @given(
         parts=st.lists(st.sampled_from(PARTS), unique=True), system=st.sampled_from(["win9", "os2"])
     )
     @example(parts=PARTS, system="windows2019srv_64Guest")
+    @example(parts=[], system="os2")
     def compare(parts: list[str], system: str) -> None:
         guest = f'<OperatingSystemSection vmw:osType="{system}"/>'
         file, task = (

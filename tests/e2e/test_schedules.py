@@ -16,7 +16,9 @@ from tests.support.cli import create_vm, json_output, refusal, vmpool, xe_on
 from tests.support.pool import RunningPool, until
 
 
-@pytest.mark.parametrize("kind", ["--no-memory", "--memory"])
+@pytest.mark.parametrize(
+    "kind", [pytest.param("--no-memory", marks=pytest.mark.nightly), "--memory"]
+)
 def test_of_a_running_guest_only_the_last_snapshots_and_their_disks_are_left(
     embedded_pool: RunningPool, kind: str
 ) -> None:

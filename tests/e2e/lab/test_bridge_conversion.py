@@ -141,7 +141,7 @@ SETUPS: Final = {
     "keyfile-dhcp": replace(network_manager(KEYFILE_STOCK, 4), has_dhcp=True),
 }
 UNMANAGED: Final = Setup({}, 3, (), "\n".join(POLICY_COMMANDS))
-IN_CI: Final = ("gateway-in-hooks", "sourced-files", "policy-routing")
+IN_CI: Final = ("gateway-in-hooks", "sourced-files")
 MANUAL_ADDITIONS: Final = """
 ip address add 2001:db8::99/64 dev eth0 nodad
 ip address add 198.51.100.99/32 dev eth0
