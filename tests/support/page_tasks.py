@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.support.browser import region
-from tests.support.input_devices import InputDevice
+from tests.support.input_devices import InputDevice, Keyboard, Mouse
 from tests.support.pool import until
 from tests.support.vms import vm_record
 
@@ -516,4 +516,9 @@ TASKS: Final = (
     add_vlan,
     add_user,
     enable_high_availability,
+)
+# The tasks that run on installed machines, with alternating input devices. The guests there have no
+# operating system that could shut down.
+INSTALLED_CASES: Final = tuple(
+    (task, (Mouse, Keyboard)[n % 2]) for n, task in enumerate(TASKS) if task is not shut_down_vm
 )

@@ -5,8 +5,9 @@ the leader dies in only two tasks, because all others reconnect in the same way.
 """
 
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import pytest
 
@@ -21,6 +22,7 @@ from tests.support.browser import (
 from tests.support.cluster import PASSWORD, USER, RunningCluster
 from tests.support.input_devices import InputDevice, Keyboard, Mouse
 from tests.support.page_tasks import (
+    INSTALLED_CASES,
     SUBJECT,
     TASKS,
     Steps,
@@ -35,9 +37,13 @@ from tests.support.webdriver.drivers import CHROMIUM
 
 pytestmark = [pytest.mark.nats, pytest.mark.nightly, needs_browser]
 
+# In Chromium, tests/e2e/lab/test_web_ui_tasks.py runs the other cases on installed machines.
+CASES: Final = [
+    x for x in product(TASKS, (Mouse, Keyboard)) if BROWSER != CHROMIUM or x not in INSTALLED_CASES
+]
 
-@pytest.mark.parametrize("hand_of", [Mouse, Keyboard])
-@pytest.mark.parametrize("task", TASKS)
+
+@pytest.mark.parametrize(("task", "hand_of"), CASES)
 def test_a_task_completes_although_the_leader_dies_during_it(
     cluster: RunningCluster,
     tmp_path: Path,

@@ -25,13 +25,12 @@ from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import NEXT_VERSION
 from tests.support.page_tasks import (
+    INSTALLED_CASES,
     SUBJECT,
-    TASKS,
     Steps,
     UiSession,
     finish,
     losing_leader,
-    shut_down_vm,
 )
 from tests.support.pool import until
 from tests.support.vms import vm_record
@@ -72,12 +71,8 @@ def is_tidy(xenapi: Any) -> bool:
     return not vms
 
 
-# The input devices alternate, because tests/e2e/cluster/test_web_ui_tasks.py tries each task with
-# both. These guests have no operating system that could shut down.
-@pytest.mark.parametrize(
-    ("task", "hand_of"),
-    [(task, (Mouse, Keyboard)[n % 2]) for n, task in enumerate(TASKS) if task is not shut_down_vm],
-)
+# tests/e2e/cluster/test_web_ui_tasks.py has the other combinations.
+@pytest.mark.parametrize(("task", "hand_of"), INSTALLED_CASES)
 def test_a_task_completes_although_the_leader_dies_during_it(
     pool: Pool, vm: str, task: Callable[[UiSession], Steps], hand_of: Callable[[Any], InputDevice]
 ) -> None:
