@@ -128,6 +128,14 @@ SERVERS_ON_12: Final = files_in(
 )
 # These directories test the release's libvirt, QEMU and restic.
 PROGRAMS: Final = ("tests/contract", "tests/integration/backup")
+# These files test leases and elections with simulated guests. They depend only on the kernel, Python
+# and the pinned nats-server, which a minimal system of another release does not change.
+SAME_ON_13: Final = (
+    *files_in("e2e/cluster", "handover", "hosts", "masters", "schedules"),
+    "tests/e2e/lab/test_outages.py",
+    "tests/integration/agent/test_watchdog.py",
+    "tests/integration/hosts",
+)
 # The subset of Playwright that tests/support/webdriver implements suffices for these files.
 WEB_UI: Final = (
     "tests/e2e/test_web_ui.py",
@@ -362,11 +370,11 @@ STEPS: Final = (
     Step(
         "system-13",
         "CI's tests with real processes on Debian 13",
-        minutes=34,
+        minutes=30,
         setup_minutes=3,
         paths=("tests/e2e", "tests/integration"),
         # The last file creates its own Debian 13, which is not possible inside a minimal system.
-        ignored=(*PROGRAMS, "tests/e2e/lab/test_releases.py"),
+        ignored=(*PROGRAMS, *SAME_ON_13, "tests/e2e/lab/test_releases.py"),
         markers=(),
         without=("nightly",),
         workers=4,
