@@ -68,10 +68,6 @@ readonly KERNELS=(linux-image-cloud-amd64 linux-image-kvm linux-image-virtual)
 # developer's machine, such as haproxy.
 readonly TEST_PACKAGES=(
     "chromium command -v chromium"
-    "firefox-esr command -v firefox-esr"
-    "webkit2gtk-driver command -v WebKitWebDriver"
-    "webkitgtk-webdriver command -v WebKitWebDriver" # its name after Debian 13
-    "xvfb command -v Xvfb"
     "restic command -v restic"
     "fuse3 command -v fusermount3"
     "bindfs command -v bindfs"
@@ -94,8 +90,12 @@ readonly TEST_PACKAGES=(
     "libvirt-daemon-lock command -v virtlockd"
     "qemu-system-modules-spice compgen -G '/usr/lib/*/qemu/hw-display-qxl.so'" # since Debian 13
 )
-# Only `make release-check` uses these packages.
+# Only `make test-slow` and `make release-check` use these packages.
 readonly RELEASE_CHECK_PACKAGES=(
+    "firefox-esr command -v firefox-esr"
+    "webkit2gtk-driver command -v WebKitWebDriver"
+    "webkitgtk-webdriver command -v WebKitWebDriver" # its name after Debian 13
+    "xvfb command -v Xvfb"
     "curl command -v curl"
     "python3-certbot $SYSTEM_PYTHON -c 'import certbot'"
     "pebble command -v pebble"

@@ -233,7 +233,7 @@ STEPS: Final = (
         Step(
             f"installed-{number}",
             f"the package on Debian {number}",
-            minutes=40 if number == "12" else 110,
+            minutes=46 if number == "12" else 110,
             setup_minutes=5,
             minutes_max=90,
             paths=INSTALLED_ON_12 if number == "12" else ("tests",),

@@ -38,7 +38,7 @@ PARTS: Final = {
     ),
     "ceph-13": (2, files_in("e2e/lab", "ceph_fencing")),
     "installed-12": (
-        20,
+        26,
         (
             *files_in("e2e/lab", "first_installation", "package", "repository"),
             *files_in("e2e/lab", "update_from_release", "update_in_place", "service_restarts"),

@@ -16,6 +16,8 @@ from tests.support.input_devices import HAS_FOCUS
 from tests.support.pool import RunningPool, until
 from tests.support.webdriver.drivers import missing_packages
 
+pytestmark = pytest.mark.nightly
+
 # Returns whether a click on the center of an element would reach it without scrolling.
 IS_IN_FRONT: Final = """element => {
     const { x, y, width, height } = element.getBoundingClientRect();

@@ -80,6 +80,7 @@ def token_of_new_admin(master: CleanMachine, root: PoolClient, name: str) -> tup
     return token, next(ref for ref, each in subjects if each["subject_identifier"] == name)
 
 
+@pytest.mark.nightly
 def test_a_machine_joins_with_a_token_and_is_removed_with_one_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
