@@ -1,1 +1,1 @@
-import"./chunk-4FGCWAUC.js";
+import"./chunk-YVEOW747.js";

@@ -124,7 +124,7 @@ def test_the_deletion_of_a_vlan_names_its_network(pool):
     vmpool(pool, "network", "destroy", "guests")
     lines = gained()
     assert lines
-    assert all("the network guests" in line for line in lines)
+    assert [line for line in lines if "the network guests" not in line] == []
     tasks = vmpool(pool, "task", "list").stdout.splitlines()
     *_, last = (line for line in tasks if line[:1].strip())  # steps are indented
     assert re.search("network guests.*(deleted|deletion)|Delete the network guests", last)

@@ -48,3 +48,24 @@ def test_the_log_is_verified_on_request(page, xenapi):
     view.get_by_role("button", name="Verify log").click()
     until(lambda: xenapi.event.get_log_status()["verified_at"] > before, what="the verification")
     view.get_by_text("The log was intact at").wait_for()
+
+
+def test_an_export_has_the_steps_of_an_action_that_spans_two_responses(page, xenapi, make_vm):
+    make_vm("spanning")
+    action, *_, end = xenapi.event.search_log({"limit": "1"})
+    steps = [action | {"row": "step", "message": message} for message in ("earlier", "later")]
+
+    def respond(route):
+        call = route.request.post_data_json
+        if call["method"] != "event.search_log":
+            return route.continue_()
+        is_first = "before" not in call["params"][1]
+        rows = [action, steps[is_first], end | {"before": "2" if is_first else ""}]
+        return route.fulfill(json={"jsonrpc": "2.0", "id": call["id"], "result": rows})
+
+    view = open_view(page, "Audit log")
+    page.route("**/jsonrpc", respond)
+    with page.expect_download() as download:
+        view.get_by_role("button", name="Export JSON Lines").click()
+    lines = Path(download.value.path()).read_text().splitlines()
+    assert [json.loads(x)["message"] for x in lines] == [action["message"], "earlier", "later"]

@@ -44,8 +44,19 @@ export const keyOf = (row: Row): string =>
 /** Return the page with the next earlier rows appended. An action can be part of both. */
 async function extend(filter: Filter, { rows, end }: Page, limit?: number): Promise<Page> {
   const earlier = await search({ ...filter, before: end.before }, limit);
-  const known = new Set(rows.map(keyOf));
-  return { ...earlier, rows: [...rows, ...earlier.rows.filter((row) => !known.has(keyOf(row)))] };
+  const joined = new Map(rows.map((row) => [keyOf(row), row]));
+  for (const row of earlier.rows) {
+    const later = joined.get(keyOf(row));
+    joined.set(keyOf(row), later ? withEarlierSteps(later, row) : row);
+  }
+  return { ...earlier, rows: [...joined.values()] };
+}
+
+/** A part of an action without steps means that the headline matches, which makes the steps needless. */
+function withEarlierSteps(later: Row, earlier: Row): Row {
+  if (later.row !== "action" || earlier.row !== "action") return later;
+  const needsSteps = later.steps.length && earlier.steps.length;
+  return { ...later, steps: needsSteps ? [...earlier.steps, ...later.steps] : [] };
 }
 
 const sleep = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms));

@@ -9,7 +9,6 @@ import time
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import UTC, datetime
-from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -257,13 +256,13 @@ def _open_log(
 
 def _show_audit(client: PoolClient, query: Filter, terminal: Terminal, limit: int) -> list[int]:
     """Print the newest matching actions or events, and return their events' sequence numbers."""
-    rows, end = search_rows(client, query, limit=limit)
+    groups, end = search_rows(client, query, limit=limit)
+    rows = [row for group in groups for row in group]
     printer = EventPrinter(terminal, include_bookkeeping=True)
     if end["note"]:
         terminal.print_note(f"names may be missing: {end['note']}", "yellow")
     terminal.print_json([{k: x for k, x in row.items() if k != "row"} for row in reversed(rows)])
-    groups = groupby(rows, lambda row: row.get("sequence" if row["row"] == Row.EVENT else "action"))
-    for group in () if terminal.is_json else reversed([[*group] for _, group in groups]):
+    for group in () if terminal.is_json else reversed(groups):
         for row in group:
             printer.show_row(row)
     if end["is_cut_short"] == "true":

@@ -6,7 +6,7 @@ Responses are paginated by sequence number. The master resolves references to na
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, groupby, islice
 from typing import Final
 
 from pool_master.shell.log.event_descriptions import split_actor
@@ -64,23 +64,42 @@ def newest_events(
 
 def search_rows(
     client: PoolClient, query: Filter, *, limit: int
-) -> tuple[list[LogEvent], LogEvent]:
-    """Return the rows of `event.search_log` for the last `limit` matches, and the row that ends them.
+) -> tuple[list[list[LogEvent]], LogEvent]:
+    """Return the rows of `event.search_log` for each of the last `limit` matches, and its last row.
 
-    The rows are newest first. A search that the pool cuts short is continued, up to REQUESTS_MAX
+    The matches are newest first. A search that the pool cuts short is continued, up to REQUESTS_MAX
     times.
     """
-    rows, seen = list[LogEvent](), set[str]()
+    groups, matches = list[list[LogEvent]](), dict[str, list[LogEvent]]()
     end = {"before": str(END_OF_LOG)}
     for _ in range(REQUESTS_MAX):
-        page = {"before": end["before"], "limit": str(min(limit - len(seen), ROWS_PER_REQUEST))}
+        page = {"before": end["before"], "limit": str(min(limit - len(matches), ROWS_PER_REQUEST))}
         *found, end = client.call("event.search_log", query | page)
-        keys = [row.get("sequence" if row["row"] == Row.EVENT else "action", "") for row in found]
-        rows += (row for row, key in zip(found, keys, strict=True) if key not in seen)
-        seen.update(filter(None, keys))
-        if len(seen) >= limit or not end["before"]:
+        for key, rows in groupby(found, _match_of):
+            if key in matches:
+                _add_earlier_part(matches[key], [*rows], shows_steps=query.get("show") == "steps")
+                continue
+            groups.append([*rows])
+            if key:
+                matches[key] = groups[-1]
+        if len(matches) >= limit or not end["before"]:
             break
-    return rows, end | {"is_cut_short": str(bool(end["before"]) and len(seen) < limit).lower()}
+    is_cut_short = bool(end["before"]) and len(matches) < limit
+    return groups, end | {"is_cut_short": str(is_cut_short).lower()}
+
+
+def _match_of(row: LogEvent) -> str:
+    """Return the number of the event or the action that a row belongs to, or "" for routine work."""
+    return row.get("sequence" if row["row"] == Row.EVENT else "action", "")
+
+
+def _add_earlier_part(rows: list[LogEvent], earlier: list[LogEvent], *, shows_steps: bool) -> None:
+    """Add the rows that the next response has for the same action, which repeats its headlines."""
+    headlines = [row for row in rows if row["row"] != Row.STEP]
+    headlines[0]["sequences"] += f" {earlier[0]['sequences']}"
+    parts = [[row for row in part if row["row"] == Row.STEP] for part in (earlier, rows)]
+    # A part without steps means that the headline matches, which makes the steps needless.
+    rows[:] = [*headlines, *(chain(*parts) if shows_steps or all(parts) else ())]
 
 
 def vm_filter(client: PoolClient, vm: str) -> Filter:

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-DQ2IHZ5M.js";import"./chunk-CYGVFNC2.js";import"./chunk-ZRXRCELR.js";import"./chunk-VPQIAJYJ.js";import"./chunk-U4PJGFCR.js";import"./chunk-ZNVK3C55.js";import"./chunk-BX34IBUO.js";import"./chunk-4FGCWAUC.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-GTRZDYDU.js";import"./chunk-GJODI5PU.js";import"./chunk-IZWMRR4K.js";import"./chunk-76GMZCXK.js";import"./chunk-M5PQVWKG.js";import"./chunk-HGGETEO3.js";import"./chunk-4FGCWAUC.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-B6TVNSHN.js";import"./chunk-NP5P53NR.js";import"./chunk-5LHBWYYT.js";import"./chunk-U4PJGFCR.js";import"./chunk-ZNVK3C55.js";import"./chunk-4FGCWAUC.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
