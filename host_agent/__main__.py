@@ -90,7 +90,7 @@ from host_agent.shell.machine import (
 from host_agent.shell.machine_requests import RSYSLOG_RULES, MachineRequests
 from host_agent.shell.metrics.archive import MetricsArchive
 from host_agent.shell.metrics.loop import MetricsCollector
-from host_agent.shell.ports.journal import open_journal, set_journal_aside
+from host_agent.shell.ports.journal import Journal, open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.watchdog import Watchdog
@@ -235,11 +235,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
     async with contextlib.AsyncExitStack() as stack:
         if config.metrics_port:
             await stack.enter_async_context(serving_metrics(metrics.registry, config.metrics_port))
-        journal = await open_journal(
-            directory / JOURNAL,
-            commands_max=config.journal_commands_max,
-            changes_max=config.journal_changes_max,
-        )
+        journal = await _open_journal(config, backends)
         stack.push_async_callback(journal.close)
         bus = await stack.enter_async_context(_connect_nats(config, backends))
         stack.push_async_callback(watchdog.close)
@@ -278,6 +274,19 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
                 *_incoming_migration_loops(config, agent, backends),
             ],
         )
+
+
+async def _open_journal(config: AgentConfig, backends: Backends) -> Journal:
+    """Open the command journal. On a full disk, that succeeds only if the host has guests.
+
+    The agent could not report that its guests are gone, so a lease would prevent their restart.
+    """
+    return await open_journal(
+        Path(config.data_dir) / JOURNAL,
+        commands_max=config.journal_commands_max,
+        changes_max=config.journal_changes_max,
+        may_postpone_start=await backends.hypervisor.has_guest_processes(),
+    )
 
 
 async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog:

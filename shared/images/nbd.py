@@ -295,7 +295,11 @@ def remove_stale_socket_directories() -> None:
 
     qemu-nbd removes its own socket when it exits. A later call then removes the directory.
     """
-    for directory in Path(tempfile.gettempdir()).glob(f"{_DIRECTORY_PREFIX}*"):
+    try:
+        parent = Path(tempfile.gettempdir())
+    except FileNotFoundError:  # No candidate accepts a write, as on a full disk.
+        return
+    for directory in parent.glob(f"{_DIRECTORY_PREFIX}*"):
         creator_pid = directory.name.removeprefix(_DIRECTORY_PREFIX).partition("-")[0]
         if not Path("/proc", creator_pid).exists():
             with suppress(OSError):  # It has already exited. Otherwise the next agent retries.

@@ -6,6 +6,7 @@ loss of its paths, which may long be back. The model of the LUN checks every wri
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -152,7 +153,7 @@ class Machine:
         sender = SrRequestSender(
             cast("Any", self),
             "reports",
-            journal=cast("Any", SimpleNamespace(state=state)),
+            journal=cast("Any", SimpleNamespace(state=state, durable_sequence=math.inf)),
             boot_id=f"boot-{self.boots}",
             host_epoch=lambda: self.world.pool.hosts[self.ref].lost_count,
         )

@@ -48,7 +48,7 @@ from host_agent.shell.lease.lease_journal import LeaseJournal
 from host_agent.shell.lease.peers import Peers
 from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.lease.storage_heartbeat import HOSTS_MAX, HeartbeatStore, StorageHeartbeat
-from host_agent.shell.ports.journal import Journal
+from host_agent.shell.ports.journal import Journal, is_start_durable
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.watchdog import FencingOptions, Watchdog
@@ -116,6 +116,15 @@ def has_authority(response: bytes) -> bool:
         return getattr(read_reply(response), "reason", "") != "no_authority"
     except DecodeError:
         return False
+
+
+def _run_id(journal: Journal, wall_clock_us: Callable[[], int]) -> str:
+    """Return an ID that no other run of this host's agent has, even one with the same epoch.
+
+    A peer's promise to an earlier run would otherwise count as the response to a new request.
+    """
+    prefix = journal.state.journal if is_start_durable(journal) else wall_clock_us()
+    return f"{prefix}/{journal.state.epoch}"
 
 
 async def _try_fencing(action: Awaitable[None]) -> bool:
@@ -191,7 +200,7 @@ class LeaseKeeper:
         # Until when peers may be bound by promises to this host, and the peers released since.
         self._promised_by_peers_until = -math.inf
         self._released: set[str] = set()
-        self._run_id = run_id = f"{journal.state.journal}/{journal.state.epoch}"
+        self._run_id = run_id = _run_id(journal, wall_clock_us)
         self._storage_heartbeat = (
             None if heartbeat_store is None else StorageHeartbeat(heartbeat_store, host, run_id)
         )

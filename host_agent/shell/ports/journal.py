@@ -12,6 +12,11 @@ journal.
 a power failure, which stops the guests anyway, can lose the latest changes. Two kinds of change are
 synced to disk: the record of an agent's start, because report sequence numbers continue from it
 (`journal_state.EPOCH_REPORTS`), and promises to peers, because the peers' guests keep running.
+
+An existing journal is opened without a free block or inode, and the record of the start can wait
+for space like any other change. The next agent may then get the same epoch. That is safe because
+nothing that the epoch makes unique is used before `is_start_durable`: reports, commands and promises
+wait for their own later changes, no SR request is sent, and storage heartbeats get another run ID.
 """
 
 import sqlite3
@@ -24,13 +29,14 @@ import anyio
 import structlog
 
 from host_agent.core.control.journal_state import (
+    EPOCH_REPORTS,
     JOURNAL_CHANGE,
     AgentStarted,
     JournalChange,
     JournalState,
 )
 from shared.process.files import fsync_path, rename_durably
-from shared.process.sqlite import open_database
+from shared.process.sqlite import Database, open_database
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.version import earlier_build_error
 
@@ -43,7 +49,6 @@ FULL_DISK_RETRY_DELAY_S: Final = 0.5
 # The disk has refused the write, so the transaction is not stored and can be repeated.
 _REFUSED_WRITE_CODES: Final = (
     sqlite3.SQLITE_FULL,
-    sqlite3.SQLITE_IOERR_SHMSIZE,  # The index of the write-ahead log cannot be extended.
     sqlite3.SQLITE_READONLY,
     sqlite3.SQLITE_IOERR_WRITE,  # An open file's file system has become read-only, or a quota is hit.
 )
@@ -77,7 +82,7 @@ class Journal(Protocol):
         ...
 
     async def close(self) -> None:
-        """Flush all pending changes, and close the journal."""
+        """Flush all pending changes unless the disk refuses them, and close the journal."""
         ...
 
 
@@ -85,27 +90,39 @@ class JournalDamagedError(OSError):
     """The journal cannot be read."""
 
 
-async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> SqliteJournal:
+def is_start_durable(journal: Journal) -> bool:
+    """Return whether this agent's start is recorded, so that no later agent gets its epoch."""
+    return journal.durable_sequence >= journal.state.epoch * EPOCH_REPORTS
+
+
+async def open_journal(
+    path: Path, *, commands_max: int, changes_max: int, may_postpone_start: bool = False
+) -> SqliteJournal:
     """Open or create the journal at `path`, and record this start of the agent as a new epoch.
 
     Args:
         commands_max: the number of finished commands to retain.
         changes_max: the number of stored changes above which the file is compacted.
+        may_postpone_start: if an existing journal cannot be written, record the start with the
+            first write that succeeds.
 
     Raises:
+        OSError: the disk has refused the record of the start.
         JournalDamagedError: the file is not a valid journal, or has an unsupported schema version.
     """
     connection = await open_database(path)
     try:
         state, count = await _load_state(connection, JournalState(commands_max=commands_max))
         journal = SqliteJournal(connection, state, path=path, stored=count, changes_max=changes_max)
+        may_postpone = may_postpone_start and bool(state.journal)
         started = AgentStarted(journal=state.journal or str(uuid.uuid4()), epoch=state.epoch + 1)
         journal.write_behind(started)
-        await journal.flush()
-        await connection.execute("PRAGMA synchronous = NORMAL")
+        await (journal.try_flush() if may_postpone else journal.flush())
     except BaseException as error:
         with anyio.CancelScope(shield=True):
             await connection.close()
+        if _is_refused_write(error):
+            raise OSError(f"the journal {path} cannot be written: {error}") from error
         if isinstance(error, (aiosqlite.DatabaseError, DecodeError)):
             raise JournalDamagedError(f"the journal {path} cannot be read: {error}") from error
         raise
@@ -118,17 +135,22 @@ def set_journal_aside(path: Path) -> None:
     This is used when the journal lacks entries that the pool knows about. The journal must be
     closed.
     """
-    for file in path.parent.glob(f"{path.name}*"):
+    # The database goes first, because it is incomplete without its write-ahead log.
+    for file in sorted(path.parent.glob(f"{path.name}*")):
         rename_durably(file, file.with_name(f"old-{file.name}"))
 
 
-async def _load_state(
-    connection: aiosqlite.Connection, state: JournalState
-) -> tuple[JournalState, int]:
+def _is_refused_write(error: BaseException) -> bool:
+    return getattr(error, "sqlite_errorcode", None) in _REFUSED_WRITE_CODES
+
+
+async def _load_state(connection: Database, state: JournalState) -> tuple[JournalState, int]:
     """Initialize the database, replay its changes into `state`, and return it with their count.
 
     An unsupported schema version raises JournalDamagedError, and leaves the file unchanged.
     """
+    # With an exclusive lock, the index of the write-ahead log is in memory instead of a new file.
+    await connection.execute("PRAGMA locking_mode = EXCLUSIVE")
     async with connection.execute("PRAGMA user_version") as cursor:
         ((version,),) = await cursor.fetchall()
     if version > SCHEMA_VERSION:
@@ -139,7 +161,10 @@ async def _load_state(
         raise JournalDamagedError(earlier_build_error("the agent's command journal"))
     for pragma in ("journal_mode = WAL", "synchronous = FULL"):
         await connection.execute(f"PRAGMA {pragma}")
-    await connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+    # This keeps the write-ahead log at the close, so that the next agent need not create it.
+    await connection.run(lambda x: x.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE))
+    if version != SCHEMA_VERSION:
+        await connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
     await connection.execute(
         "CREATE TABLE IF NOT EXISTS changes (id INTEGER PRIMARY KEY, data BLOB NOT NULL)"
     )
@@ -196,16 +221,21 @@ class SqliteJournal:
         On a full or read-only disk, the call waits until the disk accepts the write.
         """
         self.write_behind(*changes)
-        while True:
-            try:
-                return await self.flush()
-            except sqlite3.OperationalError as error:
-                if getattr(error, "sqlite_errorcode", None) not in _REFUSED_WRITE_CODES:
-                    raise
-                if not self._is_disk_full:
-                    log.warning("journal.waiting_for_space", why=str(error))
-                self._is_disk_full = True
+        while not await self.try_flush():  # noqa: ASYNC110 - nothing announces free space
             await anyio.sleep(FULL_DISK_RETRY_DELAY_S)
+
+    async def try_flush(self) -> bool:
+        """Make all changes durable, or return False if the disk is full or read-only."""
+        try:
+            await self.flush()
+        except sqlite3.OperationalError as error:
+            if not _is_refused_write(error):
+                raise
+            if not self._is_disk_full:
+                log.warning("journal.waiting_for_space", why=str(error))
+            self._is_disk_full = True
+            return False
+        return True
 
     async def flush(self) -> None:
         """Make all changes durable. Raises sqlite3.Error if that fails, even on a full disk."""
@@ -231,10 +261,13 @@ class SqliteJournal:
         await anyio.to_thread.run_sync(fsync_path, self._write_ahead_log, abandon_on_cancel=True)
 
     async def close(self) -> None:
-        """Flush, then close the database even on failure: its thread would keep the process alive."""
+        """Flush, then close the database even on failure: its thread would keep the process alive.
+
+        Changes that the disk refuses are lost, as in a crash.
+        """
         with anyio.CancelScope(shield=True):
             try:
-                await self.flush()
+                await self.try_flush()
             finally:
                 await self._connection.close()
 
@@ -250,6 +283,8 @@ class SqliteJournal:
                 await self._connection.execute("ROLLBACK")
             raise
         self._is_disk_full = False
+        if self.flushes == 1:  # Only the first transaction has the start, which must be synced.
+            await self._connection.execute("PRAGMA synchronous = NORMAL")
 
     async def _flush_rows(self, rows: list[bytes]) -> None:
         applied, sequence = self._applied, self._state.last_sequence

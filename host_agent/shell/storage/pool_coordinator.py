@@ -10,7 +10,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from host_agent.shell.ports.journal import Journal
+from host_agent.shell.ports.journal import Journal, is_start_durable
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.lvm import Lvm
 from host_agent.shell.ports.notifier import Notifier
@@ -40,6 +40,8 @@ class SrRequestSender:
 
     async def send(self, request: SrRequest) -> SrResponse | None:
         """Send a request once, and return the response, or None if there is no valid one."""
+        if not is_start_durable(self._journal):
+            return None  # The next agent could send other requests with the same numbers.
         state, serial, host_epoch = self._journal.state, next(self._serials), self._host_epoch()
         request = replace(request, journal=state.journal, epoch=state.epoch, serial=serial)
         data = encode(ReportBatch(reports=(), boot_id=self._boot_id, sr_request=request))

@@ -240,8 +240,7 @@ async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) ->
         journal.write_behind(change)
         with pytest.raises(aiosqlite.OperationalError, match="full"):
             await journal.flush()
-    with pytest.raises(aiosqlite.OperationalError, match="full"):
-        await journal.close()
+    await journal.close()
     with anyio.fail_after(60.0):
         while set(threading.enumerate()) - threads:  # noqa: ASYNC110 - a thread rings no bell as it ends
             await anyio.sleep(0.01)

@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 import pytest
 from msgspec.structs import replace
 
+from host_agent.core.control.journal_state import AgentStarted
 from host_agent.core.control.lease import PROMISE_LEAD_S, PeerRequest, PeerResponse
 from host_agent.core.control.storage_heartbeat import HeartbeatRecord
 from host_agent.shell.lease.loop import (
@@ -63,6 +64,7 @@ class Host:
     keeper: LeaseKeeper
     address = PEERS["a"]
     heartbeat_s, leader_timeout_s, peer_timeout_s = 1.0, 2.0, 0.5
+    time_us, is_start_postponed = 7, False
 
     def __init__(self) -> None:
         self.reply: Any = GRANT
@@ -80,14 +82,18 @@ class Host:
     @asynccontextmanager
     async def agent(self, boot_id: str = "boot") -> AsyncIterator[LeaseKeeper]:
         ports: dict[str, Any] = dict.fromkeys(("bus", "peers", "watchdog", "heartbeat_store"), self)
+        journal, time_us = await open_memory_journal(self.disk), self.time_us
+        if self.is_start_postponed:
+            self.disk.full_faults = 1
+            journal.write_behind(AgentStarted(journal="journal", epoch=99))
         self.keeper = LeaseKeeper(
             host="a",
             machine=MachineIdentity(boot_id=boot_id),
             topic="topic",
-            journal=await open_memory_journal(self.disk),
+            journal=journal,
             metrics=self.metrics,
             clock=loop_time,
-            wall_clock_us=lambda: 7,
+            wall_clock_us=lambda: time_us,
             heartbeat_s=self.heartbeat_s,
             first_lease_s=4.0,
             first_fence_s=1.5,
@@ -661,3 +667,18 @@ async def test_timeouts_grow_with_the_heartbeat_interval_and_have_a_minimum(
         await host.wait(18.0, reply=None, requests=[])
         assert len(host.requests) == 18.0 / host.heartbeat_s
         assert host.questions
+
+
+@virtual
+async def test_agents_with_the_same_epoch_never_repeat_a_request_for_a_promise() -> None:
+    host, questions = Host(), list[set[str]]()
+    async with host.agent():
+        await host.wait(1.0)
+    for time_us in (8, 9):
+        host.disk.full_faults = 0
+        await host.wait(0.0, time_us=time_us, is_start_postponed=True, reply=None, written=[])
+        async with host.agent():
+            await host.wait(30.0)
+        questions.append({record.question for record in host.written if record.question})
+    assert all(questions)
+    assert questions[0].isdisjoint(questions[1])

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
+from host_agent.core.control.journal_state import EPOCH_REPORTS, AgentStarted
 from host_agent.shell.ports.lvm import ActiveVolume
 from host_agent.shell.storage.ceph.session import CephHost
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
@@ -31,6 +32,7 @@ from shared.protocol.sr_access import SrRequest, SrResponse, Verdict
 from shared.protocol.storage import StorageConfig
 from shared.storage.luns import SHARED_GROUP_PREFIX, Reservation
 from shared.xenapi.errors import ReportedError, SrBackendFailure, SrBusy, VdiInUse
+from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.world.virtual_time import virtual
 
 pytestmark = pytest.mark.usefixtures("internal_errors")
@@ -344,7 +346,8 @@ async def test_requests_are_numbered_and_an_outdated_response_is_dropped(doubt: 
             raise BusUnavailable("no leader")
         return b"?" if doubt == "garbage" else encode(response)
 
-    bus, journal = cast("Any", (SimpleNamespace(request=request), SimpleNamespace(state=state)))
+    bus = cast("Any", SimpleNamespace(request=request))
+    journal = cast("Any", SimpleNamespace(state=state, durable_sequence=3 * EPOCH_REPORTS))
     sender = SrRequestSender(
         bus, "topic", journal=journal, boot_id="b", host_epoch=lambda: epochs[0]
     )
@@ -352,6 +355,22 @@ async def test_requests_are_numbered_and_an_outdated_response_is_dropped(doubt: 
         assert await sender.send(SrRequest(sr_uuid="sr", term=5)) == (None if doubt else response)
         sent = SrRequest(sr_uuid="sr", term=5, journal="journal", epoch=3, serial=serial)
         assert batches[-1] == ReportBatch(reports=(), boot_id="b", sr_request=sent)
+
+
+async def test_no_request_is_sent_with_an_epoch_that_the_next_agent_may_get() -> None:
+    journal = await open_memory_journal(MemoryJournalDisk("journal"))
+    journal.write_behind(AgentStarted(journal="journal", epoch=2))
+    sent = list[bytes]()
+
+    async def request(_topic: str, data: bytes, **_: float) -> bytes:
+        sent.append(data)
+        return encode(SrResponse(term=0))
+
+    bus = cast("Any", SimpleNamespace(request=request))
+    sender = SrRequestSender(bus, "topic", journal=journal, boot_id="b", host_epoch=lambda: 0)
+    assert (await sender.send(SrRequest(sr_uuid="sr", term=0)), sent) == (None, [])
+    await journal.write()
+    assert await sender.send(SrRequest(sr_uuid="sr", term=0)) == SrResponse(term=0)
 
 
 async def change(host: Host, *frees: str) -> None:
