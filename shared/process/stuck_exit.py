@@ -113,6 +113,8 @@ def _run_main_process(agent_pid: int, released: int, *, mask: set[int]) -> NoRet
 def _run_closer(pidfd: int, status: int, *, released: int) -> NoReturn:
     """Wait for the agent's death, close what its successor needs, and then close `released`."""
     try:
+        # A supervisor continues a stopped service only through its main process.
+        die_with_parent(signal.SIGCONT)
         with suppress(OSError):  # `pkill vmpool-agent` must not match this process.
             Path("/proc/self/comm").write_text("vmpool-closer")
         while not _has_exited(pidfd, timeout_s=POLL_INTERVAL_S) and not _is_dying(status):

@@ -124,12 +124,12 @@ async def test_a_new_agent_takes_over_while_the_share_is_still_stalled(
 
 
 @pytest.mark.nats
-@pytest.mark.parametrize("fault", ["stopped agent", "killed closer"])
+@pytest.mark.parametrize("fault", ["stopped agent", "stopped service", "killed closer"])
 async def test_an_agent_that_can_still_act_keeps_its_lock(fault: str, tmp_path: Path) -> None:
     async with leading(tmp_path / "nats") as (server, leader):
         leader.extra_s = 120.0
         program = Program(tmp_path, server.url)
-        process = program.start(entry=INSTALLED)
+        process, closer = program.start(entry=INSTALLED), 0
         try:
             await leader.send(HOST, START)
             await leader.outcome("start")
@@ -140,6 +140,9 @@ async def test_an_agent_that_can_still_act_keeps_its_lock(fault: str, tmp_path: 
             assert closer
             if fault == "stopped agent":
                 os.kill(agent, signal.SIGSTOP)
+            elif fault == "stopped service":
+                for pid in (process.pid, agent, closer):
+                    os.kill(pid, signal.SIGSTOP)
             else:
                 os.kill(closer, signal.SIGKILL)
 
@@ -147,10 +150,14 @@ async def test_an_agent_that_can_still_act_keeps_its_lock(fault: str, tmp_path: 
 
             for signum in (signal.SIGTERM, signal.SIGCONT):  # As systemd stops a service.
                 process.send_signal(signum)
-            assert await ended(process) == 0
+            with anyio.fail_after(REPLACEMENT_TIMEOUT_S):
+                assert await ended(process) == 0
             assert program.running() == [VM]
         finally:
             program.end(process)
+            if closer:
+                with suppress(ProcessLookupError):
+                    os.kill(closer, signal.SIGCONT)
 
 
 async def test_the_supervisor_gets_the_exit_code_of_the_agent(tmp_path: Path) -> None:
