@@ -301,11 +301,19 @@ def remove_stale_socket_directories() -> None:
         return
     for directory in parent.glob(f"{_DIRECTORY_PREFIX}*"):
         creator_pid = directory.name.removeprefix(_DIRECTORY_PREFIX).partition("-")[0]
-        if not Path("/proc", creator_pid).exists():
+        if _has_died(creator_pid):
             with suppress(OSError):  # It has already exited. Otherwise the next agent retries.
                 _terminate_server(directory)
             with suppress(OSError):  # It is not empty, or belongs to another user.
                 directory.rmdir()
+
+
+def _has_died(pid: str) -> bool:
+    """Return whether a process is gone, or remains only because its exit waits for storage."""
+    try:
+        return b"\nState:\tZ" in Path("/proc", pid, "status").read_bytes()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | ProcessLookupError)
 
 
 def _terminate_server(directory: Path) -> None:

@@ -127,6 +127,19 @@ def test_an_agent_terminates_only_the_nbd_servers_of_dead_agents(
         assert used.poll() is None
 
 
+def test_an_agent_whose_exit_is_not_complete_counts_as_dead(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with subprocess.Popen(["true"]) as agent:
+        os.waitid(os.P_PID, agent.pid, os.WEXITED | os.WNOWAIT)
+        (directory := tmp_path / f"vmpool-nbd-{agent.pid}-x").mkdir()
+
+        remove_stale_socket_directories()
+
+    assert not directory.exists()
+
+
 def greets(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as client:
         return client.connect_ex(str(path)) == 0 and bool(client.recv(1))
