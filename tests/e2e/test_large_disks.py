@@ -173,7 +173,9 @@ def test_a_disk_of_3_tib_arrives_from_vmware_in_passes(
         # One answer of the server lists fewer changes.
         server.send(do="remove NIC", settings={"writes": 120, "writeBytes": 4096})
         user = Importer(server, client, tmp_path, pool.data)
+        user.plan(reader="file")  # A full pass over HTTPS would also read all holes.
+        assert user.run("copy")["full_disks"] == 2
         user.plan(reader=reader)
-        assert [user.run(x)["full_disks"] for x in ("copy", "copy", "cutover")] == [2, 0, 0]
+        assert [user.run(x)["full_disks"] for x in ("copy", "cutover")] == [0, 0]
         client.call("VM.hard_shutdown", vm := user.vms()[0]["ref"])
         assert user.has_content(vm, server.images["web"])
