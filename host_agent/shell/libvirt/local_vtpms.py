@@ -4,11 +4,11 @@ Problem: libvirt runs one swtpm per guest, which stores its state in a local dir
 be able to start on another host with that state.
 
 Mechanism: before a start, the state is loaded from the VTPM store (qemu/vtpm_store.py). While the
-guest runs, changes are copied to the store every second. A final copy is made before the guest's
-stop is reported, and the local state is then deleted. A migration transfers the state together with
-the guest's memory. While the state moves to another SR with the guest's disks, each copy is written
-to both locations, so that the pool can choose either one after a failure
-(docs/design/guests.md#tpm-state).
+guest runs, each change is copied to the store as soon as swtpm has written it. The guest does not
+wait for that copy. A final copy is made before the guest's stop is reported, and the local state is
+then deleted. A migration transfers the state together with the guest's memory. While the state
+moves to another SR with the guest's disks, each copy is written to both locations, so that the pool
+can choose either one after a failure (docs/design/guests.md#tpm-state).
 
 Safety: every start and every arrival on a host begins a new generation, and only the copy of the
 highest generation is valid. A host that finds a higher generation in the store discards its own
@@ -20,15 +20,16 @@ ones, and watches them while other hosts may write there.
 
 import asyncio
 import errno
+import hashlib
 import re
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
+import anyio
 import msgspec
 import structlog
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ from msgspec.structs import replace
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.pid_files import embedded_root
+from host_agent.shell.qemu.rename_watch import RenameWatch
 from host_agent.shell.qemu.vtpm_store import (
     GENERATIONS_PER_INCARNATION,
     REPLACEMENT_OFFSET,
@@ -47,10 +49,13 @@ from host_agent.shell.qemu.vtpm_store import (
 from shared.process.files import fsync_path
 from shared.process.threads import PartitionedThreads
 from shared.protocol.cleanups import Cleanup, CleanupKind
+from shared.protocol.guest_limits import RateLimit
 from shared.protocol.storage import StorageConfig
 from shared.protocol.vtpm import ReadVtpm
 
 SYNC_INTERVAL_S: Final = 1.0
+# The copies of one VM. The enrollment of a key takes several changes in quick succession.
+COPY_RATE: Final = RateLimit(burst=20, interval_s=1.0)
 # How long the report of a guest's stop or arrival waits for a copy if storage does not respond.
 FINAL_COPY_TIMEOUT_S: Final = 10.0
 # The names that libvirt and swtpm use inside the VM's directory.
@@ -109,8 +114,8 @@ class LocalVtpms:
         self._is_shared = is_shared
         self.store = store
         self._owner = owner
-        # The inode number and modification time of the last copied state file, by VM.
-        self._copied_versions: dict[str, tuple[int, int]] = {}
+        # The digest of the last copied state, by VM.
+        self._copied_versions: dict[str, bytes] = {}
         self._cleanups = cleanups or Cleanups()
         self._store_problem = ""
         # The VMs whose last attempt has failed or has not finished.
@@ -120,24 +125,33 @@ class LocalVtpms:
         self._threads = PartitionedThreads(1, "vtpms")
 
     async def run(self) -> None:
-        """Copy changed TPM state to the store every SYNC_INTERVAL_S, until cancelled.
+        """Copy each change of TPM state to the store, until cancelled.
 
-        The loop also prepares the store until it is ready, and retries the final copy and deletion
-        for stopped guests. A copy that keeps failing raises an alert.
+        Every SYNC_INTERVAL_S, the loop also looks for new guests and for changes that inotify has
+        not reported, prepares the store until it is ready, and retries what has failed, such as the
+        final copy and deletion for a stopped guest. A copy that keeps failing raises an alert.
         """
-        while True:
-            if not self.store.is_ready:
-                await self._run_unless_busy("", self._prepare_store)
-            vms = self._unsaved.union(await asyncio.to_thread(self._changed_vms))
-            copies = (self._run_unless_busy(vm, partial(self._save, vm)) for vm in vms)
-            await asyncio.gather(*copies, asyncio.sleep(SYNC_INTERVAL_S))
+        watch = RenameWatch(lambda vm: self._state_path(vm).parent, self._save_if_idle, COPY_RATE)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(watch.run)
+            while True:
+                if not self.store.is_ready and not self._threads.is_busy(""):
+                    with anyio.move_on_after(SYNC_INTERVAL_S):
+                        await self._prepare_store()
+                tracked, changed = await asyncio.to_thread(self._scan)
+                for vm_uuid in tracked:
+                    watch.add(vm_uuid)
+                for vm_uuid in self._unsaved.union(changed):
+                    watch.request(vm_uuid)
+                await anyio.sleep(SYNC_INTERVAL_S)
 
-    async def _run_unless_busy(self, vm_uuid: str, step: Callable[[], Awaitable[None]]) -> None:
-        """Run a periodic step unless the VM's thread is busy. A slow step continues unobserved."""
+    async def _save_if_idle(self, vm_uuid: str) -> None:
+        """Call `_save`, or leave that to the next scan if the VM's thread is busy.
+
+        The removal of a stopped guest's state must not wait behind a step that starts a new guest.
+        """
         if not self._threads.is_busy(vm_uuid):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SYNC_INTERVAL_S):
-                    await step()
+            await self._save(vm_uuid)
 
     def is_tracked(self, vm_uuid: str) -> bool:
         """Return whether this host still tracks local TPM state for the VM."""
@@ -289,8 +303,7 @@ class LocalVtpms:
         file, marker = self._state_path(vm_uuid), self._read_marker(vm_uuid)
         if marker is None or not file.exists():
             return
-        version = _version_of(file)
-        if self._copied_versions.get(vm_uuid) == version:
+        if self._is_copied(vm_uuid):
             return
         incarnation, generation, storage = marker.incarnation, marker.generation, marker.storage
         latest, _ = self.store.latest(vm_uuid, storage)
@@ -309,7 +322,7 @@ class LocalVtpms:
             self.store.write(vm_uuid, generation, contents, storage)
             if marker.target and self.store.latest(vm_uuid, marker.target)[0] <= generation:
                 self.store.write(vm_uuid, generation, contents, marker.target)
-        self._copied_versions[vm_uuid] = version
+        self._copied_versions[vm_uuid] = _version_of(contents)
 
     def begin_move(self, vm_uuid: str, target: StorageConfig) -> None:
         """Copy a guest's TPM state to the SR `target` too, now and after each change.
@@ -353,19 +366,20 @@ class LocalVtpms:
         self.copy(vm_uuid)
         self._remove(vm_uuid)
 
-    def _changed_vms(self) -> list[str]:
-        """Return the UUIDs of the tracked VMs whose local state may differ from its last copy.
+    def _scan(self) -> tuple[list[str], list[str]]:
+        """Return the tracked VMs, and those of them whose state may differ from its last copy.
 
         One pass over local files spares the event loop a thread call for each idle TPM.
         """
-        changed = []
-        for marker in self._directory.glob(f"*/{_MARKER_FILE}"):
-            vm_uuid = marker.parent.name
-            with suppress(OSError):  # The copy reports the error.
-                if _version_of(self._state_path(vm_uuid)) == self._copied_versions.get(vm_uuid):
-                    continue
-            changed.append(vm_uuid)
-        return changed
+        tracked = [marker.parent.name for marker in self._directory.glob(f"*/{_MARKER_FILE}")]
+        return tracked, [vm_uuid for vm_uuid in tracked if not self._is_copied(vm_uuid)]
+
+    def _is_copied(self, vm_uuid: str) -> bool:
+        try:
+            contents = read_small_file(self._state_path(vm_uuid))
+        except OSError:
+            return False  # The copy reports the error.
+        return _version_of(contents) == self._copied_versions.get(vm_uuid)
 
     def _remove(self, vm_uuid: str) -> None:
         with suppress(FileNotFoundError):
@@ -421,9 +435,9 @@ class LocalVtpms:
         self.store.remove(vm_uuid, storage)
 
 
-def _version_of(file: Path) -> tuple[int, int]:
-    status = file.stat()
-    return status.st_ino, status.st_mtime_ns
+def _version_of(contents: bytes) -> bytes:
+    # The file's status is no substitute: swtpm can reuse an inode within one tick of the clock.
+    return hashlib.sha256(contents).digest()
 
 
 def _uuid(storage: StorageConfig | None) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -19,6 +20,7 @@ from shared.storage.sr_types import SrDriver
 from shared.xenapi.refs import derive
 from tests.support.cleanups import next_report
 from tests.support.facts import VM_UUID
+from tests.support.http import eventually
 
 
 class Host:
@@ -396,6 +398,36 @@ async def test_only_a_changed_tpm_is_copied(
         tasks.start_soon(host.vtpms.run)
         assert await copied.get() == VM_UUID
         tasks.cancel_scope.cancel()
+
+
+async def test_a_change_is_copied_without_waiting_for_the_next_scan(
+    hosts: tuple[Host, Host], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("host_agent.shell.libvirt.local_vtpms.SYNC_INTERVAL_S", 3_600.0)
+    first, second = hosts
+    first.vtpms.prepare_start(VM_UUID, 1)
+
+    def is_stored(contents: bytes) -> bool:
+        return second.vtpms.store.latest(VM_UUID)[1] == contents
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(first.vtpms.run)
+        for contents in (b"booted", b"one key", b"two keys"):
+            first.write(contents)
+            await eventually(partial(is_stored, contents))
+        tasks.cancel_scope.cancel()
+
+
+def test_a_change_within_one_tick_of_the_clock_is_copied(hosts: tuple[Host, Host]) -> None:
+    host, _ = hosts
+    host.vtpms.prepare_start(VM_UUID, 1)
+    host.write(b"one")
+    host.vtpms.copy(VM_UUID)
+    status = host.file.stat()
+    host.file.write_bytes(b"two")
+    os.utime(host.file, ns=(status.st_atime_ns, status.st_mtime_ns))
+    host.vtpms.copy(VM_UUID)
+    assert host.vtpms.store.latest(VM_UUID)[1] == b"two"
 
 
 async def test_no_tpm_state_remains_in_a_destroyed_sr(tmp_path: Path) -> None:
