@@ -15,6 +15,9 @@ The pool records the incarnation of the last start, so a copy from before it is 
 The argument `storage` selects the shared SR that holds a VM's copies, or with None the host's VTPM
 directory (docs/design/guests.md#tpm-state). An SR without files has a volume for each VM, with the
 same generations.
+
+A guest can overwrite its disk on a full file system, but a copy needs a new file. A directory with
+copies therefore has a ballast file, whose space a copy takes if there is no other.
 """
 
 import errno
@@ -31,8 +34,9 @@ import structlog
 
 from host_agent.shell.qemu.pid_files import embedded_root
 from shared.images.chains import SR_MARKER, open_image
+from shared.images.control import NO_SPACE_ERRORS
 from shared.limits.names import is_directory_path
-from shared.process.files import fsync_path, remove_durably, write_atomically
+from shared.process.files import fsync_path, open_private, remove_durably, write_atomically
 from shared.process.threads import in_sr_thread
 from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.protocol.vtpm import ReadVtpm, VtpmRequest, VtpmResponse
@@ -51,6 +55,7 @@ RELOCATION_GRACE_PERIOD_S: Final = 300.0
 # may be in the same SR.
 # Key of stored data: do not reword.
 SR_SUBDIRECTORY: Final = "tpm"
+_BALLAST_FILE: Final = ".ballast"
 _FILE_NAME: Final = re.compile(r"(?P<vm>[0-9a-f-]{36})\.(?P<generation>\d+)", re.ASCII)
 
 log = structlog.get_logger(__name__)
@@ -125,8 +130,7 @@ class DirectoryVtpms:
 
     def remove(self, storage: StorageConfig, vm_uuid: str) -> None:
         """Delete the VM's files."""
-        for copy in self._copies(storage, vm_uuid).values():
-            remove_durably(copy)
+        _remove_copies(self._copies(storage, vm_uuid))
 
     def _copies(self, storage: StorageConfig, vm_uuid: str) -> dict[int, Path]:
         """Return the VM's files by generation. An SR that is not mounted raises OSError."""
@@ -255,8 +259,7 @@ class VtpmStore:
     def remove(self, vm_uuid: str, storage: StorageConfig | None = None) -> None:
         """Delete the VM's copies in one location. Those in an SR that is not plugged remain."""
         if storage is None:
-            for copy in self._copies(vm_uuid).values():
-                remove_durably(copy)
+            _remove_copies(self._copies(vm_uuid))
         elif storage.type:
             self._volumes(storage).remove(storage, vm_uuid)
         else:
@@ -389,6 +392,7 @@ def remove_all_copies(sr_directory: Path) -> None:
         if _FILE_NAME.fullmatch(path.name.removeprefix(".").removesuffix(".new")):
             path.unlink(missing_ok=True)
     with suppress(OSError):  # The directory stays if it has other files.
+        (directory / _BALLAST_FILE).unlink(missing_ok=True)
         directory.rmdir()
 
 
@@ -417,10 +421,40 @@ def _write_copy(
 ) -> None:
     """Durably write a generation and its state, and then delete the older files in `existing`."""
     generation, contents = copy
-    write_private_file(directory / f"{UUID(vm_uuid)}.{generation}", contents)
+    file, ballast = directory / f"{UUID(vm_uuid)}.{generation}", directory / _BALLAST_FILE
+    try:
+        write_private_file(file, contents)
+    except OSError as error:
+        if error.errno not in NO_SPACE_ERRORS:
+            raise
+        ballast.unlink(missing_ok=True)
+        write_private_file(file, contents)
     for other, path in existing.items():
         if other < generation:
             path.unlink(missing_ok=True)
+    _fill_ballast(ballast)
+
+
+def _fill_ballast(ballast: Path) -> None:
+    """Give the ballast file BYTES_MAX, or as much of that as is free."""
+    with suppress(OSError):
+        if ballast.exists() and ballast.stat().st_size >= BYTES_MAX:
+            return
+        ballast.unlink(missing_ok=True)
+        with open(ballast, "xb", opener=open_private) as file:
+            # NFS cannot preallocate, and a file system may compress zeros.
+            file.write(os.urandom(BYTES_MAX))
+        fsync_path(ballast)
+
+
+def _remove_copies(copies: dict[int, Path]) -> None:
+    """Delete a VM's files, and the ballast file of a directory that has no copies left."""
+    for copy in copies.values():
+        remove_durably(copy)
+    for directory in {copy.parent for copy in copies.values()}:
+        with suppress(OSError):
+            if not any(map(_FILE_NAME.fullmatch, os.listdir(directory))):
+                (directory / _BALLAST_FILE).unlink()
 
 
 def _copies(directory: Path, vm_uuid: str) -> dict[int, Path]:

@@ -255,7 +255,7 @@ def test_a_host_that_has_lost_a_vm_changes_nothing_in_its_sr(tmp_path: Path) -> 
     first.write(b"stale")
     first.vtpms.copy(VM_UUID)
     assert second.file.read_bytes() == second.vtpms.store.latest(VM_UUID, sr)[1] == b"one"
-    assert [path.stat().st_mode & 0o077 for path in (tmp_path / "sr").glob("tpm/*")] == [0]
+    assert [x.stat().st_mode & 0o077 for x in (tmp_path / "sr").glob("tpm/[!.]*")] == [0]
     second.vtpms.discard(VM_UUID, sr)
     assert list((tmp_path / "sr").glob("tpm/*")) == []
 

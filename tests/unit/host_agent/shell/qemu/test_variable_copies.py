@@ -84,7 +84,7 @@ async def next_start(example: Example) -> str:
 
 
 def copies_in(directory: Path) -> list[Path]:
-    return list(directory.glob("tpm/*"))
+    return list(directory.glob("tpm/[!.]*"))
 
 
 async def test_a_start_after_a_host_failure_has_the_latest_variables(tmp_path: Path) -> None:
@@ -134,7 +134,7 @@ async def test_the_loop_follows_the_file(tmp_path: Path, monkeypatch: pytest.Mon
         loop = tasks.create_task(host.copies.run())
         host.variables = variables(2)
         for count in (1, 0):
-            while len([x for x in copies_in(tmp_path) if x.name[0] != "."]) != count:
+            while len(copies_in(tmp_path)) != count:
                 await asyncio.to_thread(copies_in, tmp_path)
             host.versions = {}
         loop.cancel()
