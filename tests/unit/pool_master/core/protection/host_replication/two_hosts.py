@@ -121,9 +121,13 @@ class TwoHosts:
             self.example.and_given(ev.TaskFailed(task=task, error_info=("VDI_IO_ERROR",)))
 
     def assert_no_leftovers(self) -> None:
-        """Assert that each stored state belongs to a VM or snapshot on that host."""
+        """Assert that each stored state belongs to a VM or snapshot on that host.
+
+        A ballast file may exist only beside such a state.
+        """
         pool = self.example.pool
         owners = (pool.vms[vtpm.VM] for vtpm in pool.vtpms.values())
         stored = {(host, x.stem) for host, y in self._directories.items() for x in y.iterdir()}
-        assert stored <= {(local_host_of(pool, vm), vm.uuid) for vm in owners}
+        allowed = {(local_host_of(pool, vm), vm.uuid) for vm in owners}
+        assert stored <= allowed | {(host, ".ballast") for host, _ in stored & allowed}
         assert not pool.stale_domains
