@@ -15,8 +15,9 @@ synced to disk: the record of an agent's start, because report sequence numbers 
 
 An existing journal is opened without a free block or inode, and the record of the start can wait
 for space like any other change. The next agent may then get the same epoch. That is safe because
-nothing that the epoch makes unique is used before `is_start_durable`: reports, commands and promises
-wait for their own later changes, no SR request is sent, and storage heartbeats get another run ID.
+nothing that the epoch makes unique is used before `is_start_durable`: reports and promises wait for
+their own later changes, no SR request is sent, and storage heartbeats get another run ID. New
+commands wait too. A command that an earlier agent has begun is resumed, and its outcome waits.
 """
 
 import sqlite3
