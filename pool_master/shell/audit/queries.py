@@ -140,12 +140,12 @@ class AuditLog:
                 audit index is unavailable, and the result ends where its details exceed the limit.
             changes: notifies of new commits during the wait.
             writer: the leader's writer.
-            scope: restricts the result to the events that the caller may see. Only SCOPED_READ_MAX
-                events are then examined, so the result may be incomplete.
+            scope: restricts the result to the events that the caller may see.
 
         Raises:
             InvalidValue: a key is unknown, or a value is invalid.
-            OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
+            OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete,
+                or too many of the matching events are outside the scope.
             HostStillBooting: this master stopped leading during the wait, or its replica is behind.
             EventsLost: the log does not contain the event at `after_position`.
             PermissionDenied: `after_position` and `complete` are combined with a scope.
@@ -252,7 +252,10 @@ class AuditLog:
     ) -> list[dict[str, str]]:
         """Return the matching events that are visible in `scope`.
 
-        At most SCOPED_READ_MAX events are examined, so the result may be incomplete.
+        At most SCOPED_READ_MAX events are examined, so only an empty result ends the log.
+
+        Raises:
+            OperationNotAllowed: none of that many events is visible.
         """
         found: list[dict[str, str]] = []
         # Only the audit index finds the ends of tasks, and those keys are selective enough.
@@ -262,7 +265,9 @@ class AuditLog:
             among=None if is_narrow else scope.refs,
             limit=max(query.limit, SETTINGS_READ_MAX),
         )
-        for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
+        if not query.limit:
+            return found
+        for _ in range(SCOPED_READ_MAX // page.limit):
             read = await self._find(page, search, scope)
             visible = await self._in_scope(read, scope)
             found = visible + found if query.before_sequence else found + visible
@@ -273,6 +278,12 @@ class AuditLog:
                 page = replace(page, before_sequence=_sequence(read[0]))
             else:
                 page = replace(page, after_sequence=_sequence(read[-1]))
+        else:
+            if not found:
+                raise OperationNotAllowed(
+                    "too many of the matching events are outside your scope; use `vmpool audit`, "
+                    "or event.search_log"
+                )
         return found[-query.limit :] if query.before_sequence else found[: query.limit]
 
     async def entries_after(self, sequence: int, limit: int) -> list[dict[str, str]]:

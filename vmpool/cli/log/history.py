@@ -1,6 +1,7 @@
 """Queries the event log through `event.get_log` and `event.search_log`.
 
-Responses are paginated by sequence number. The master resolves references to names.
+Responses are paginated by sequence number. Only an empty page is the end, because a scoped user can
+get a short one before that. The master resolves references to names.
 """
 
 import json
@@ -26,14 +27,9 @@ Filter = dict[str, str]
 
 def read_pages(client: PoolClient, query: Filter, *, after: int) -> Iterator[list[LogEvent]]:
     """Yield pages of the matching events after the sequence number `after`, oldest first."""
-    while True:
-        found = client.call(
-            "event.get_log", {**query, "after": str(after), "limit": str(PAGE_SIZE)}
-        )
-        if found:
-            yield found
-        if len(found) < PAGE_SIZE:
-            return
+    limit = {"limit": str(PAGE_SIZE)}
+    while found := client.call("event.get_log", query | limit | {"after": str(after)}):
+        yield found
         after = int(found[-1]["sequence"])
 
 
@@ -45,9 +41,9 @@ def read_backwards(client: PoolClient, query: Filter, *, page_size: int) -> Iter
         found = client.call(
             "event.get_log", {**query, "before": str(before), "limit": str(page_size)}
         )
-        yield from reversed(found)
-        if len(found) < page_size:
+        if not found:
             return
+        yield from reversed(found)
         before, page_size = int(found[0]["sequence"]), 2 * page_size
 
 

@@ -182,6 +182,7 @@ def _matches_query(row: IndexRow, query: AuditQuery) -> bool:
         and (not query.sequences or row.sequence in query.sequences)
         and row.type not in query.without_types
         and (not query.object_ref or query.object_ref in row.object_refs)
+        and (query.among is None or any(ref in query.among for ref in row.object_refs))
         and (not query.actor or row.actor_name == query.actor)
         and (not query.address or row.address == query.address)
         and (not query.event_type or row.type == query.event_type)

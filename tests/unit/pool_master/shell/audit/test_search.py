@@ -4,7 +4,8 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from pool_master.shell.audit import index, search
+from pool_master.core.rules.access.rights import Rights
+from pool_master.shell.audit import index, queries, search
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL, role_ref
 from tests.support.scopes import SECRET, WEB, two_teams
@@ -223,3 +224,12 @@ def test_a_user_with_a_weak_password_is_neither_created_nor_deleted(teams):
     with pytest.raises(Refused):
         teams.pool.call("subject.create_user", "weakling", "password", role_ref(Role.READ_ONLY))
     assert headlines(teams.pool, search="weakling") == []
+
+
+def test_a_scoped_listing_fails_instead_of_ending_early(teams, monkeypatch):
+    anna = teams.user("berta", Role.VM_ADMIN, WEB)
+    assert anna.call("event.get_log", {"limit": "5"})
+    monkeypatch.setattr(queries, "SETTINGS_READ_MAX", 5)
+    monkeypatch.setattr(queries, "SCOPED_READ_MAX", 10)
+    monkeypatch.setattr(Rights, "hides", lambda _self, _ref: True)
+    assert "outside your scope" in anna.refusal("event.get_log", {"vm": teams.web, "limit": "5"})[1]
