@@ -67,7 +67,7 @@ def assert_traps_are_harmless(store: Store, directory: Path) -> None:
     for name in ("zero", "pipe", "link"):
         with pytest.raises(OperationError, match="it is a device, pipe or socket"):
             extract(store, backup, path=f"sda/dev/{name}", directory=directory)
-    with pytest.raises(OperationError, match="exceed the size of the VM's disks"):
+    with pytest.raises(OperationError, match="far exceeds the total size of the VM's disks"):
         extract(store, backup, path="sda/dev/huge", directory=directory)
     # This is an empty regular file in the guest, and a device in the helper VM.
     assert extract(store, backup, path="sda/dev/urandom", directory=directory).read_bytes() == b""
