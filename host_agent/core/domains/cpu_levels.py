@@ -19,6 +19,8 @@ from shared.xenapi.virtual_hardware import (
 )
 
 _FIRST_QEMU_WITH_AVX: Final = (7, 2)
+# No level includes this. Without it, QEMU 7.2 refuses to enable xsave, and Linux hangs at its boot.
+_XSAVE_WORKAROUND: Final = "xsaveopt"
 
 
 def offered_cpu_levels(accelerator: str, guest_cpu: Mapping[str, str], qemu: str) -> list[str]:
@@ -39,5 +41,5 @@ def add_emulated_cpu(domain: Element, platform: Mapping[str, str]) -> None:
     if has_version_3_devices(platform) or platform.get(CPU_LEVEL):
         cpu = SubElement(domain, "cpu", mode="custom", match="exact", check="none")
         SubElement(cpu, "model", fallback="forbid").text = "qemu64"
-        for name in max(CPU_LEVELS.values(), key=len):
+        for name in (*max(CPU_LEVELS.values(), key=len), _XSAVE_WORKAROUND):
             SubElement(cpu, "feature", policy="require", name=name)

@@ -16,3 +16,4 @@ def test_only_current_hardware_gets_another_cpu_than_qemus_default() -> None:
     for version, has_avx2 in (("2", False), ("3", True)):
         domain = tree(config(platform={"hardware-version": version}), TCG)
         assert (domain.find("cpu/feature[@name='avx2']") is not None) == has_avx2
+        assert (domain.find("cpu/feature[@name='xsaveopt']") is not None) == has_avx2
