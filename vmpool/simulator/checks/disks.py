@@ -2,6 +2,7 @@
 
 - No disk has two writers.
 - After recovery, each SR contains exactly the disks in the event log, and their base images.
+  Only the unused overlay that a restore finds on a guest's open image may lose its base.
 - A suspend image exists as long as its VM is suspended, and is never resumed twice.
 - No guest starts during an offline merge, or with a partially imported disk. The event log must
   list such a disk as missing.
@@ -24,6 +25,8 @@ from host_agent.shell.simulated.storage import (
 from pool_master.core.ha.planner import ALIVE
 from pool_master.core.log import events as ev
 from pool_master.core.log.restore_events import VdisVerified
+from pool_master.core.log.storage_events import VdiCreated
+from pool_master.core.rules.image_candidates import guests_with_images
 from pool_master.core.rules.storage.disks import children_of, layers_of, vbds_of_vdi
 from pool_master.core.rules.storage.merges import merges_in_flight
 from pool_master.core.rules.storage.sr_types import type_of
@@ -52,6 +55,8 @@ class DiskChecks:
         # each image.
         self._resumed_from: dict[tuple[str, int], str] = {}
         self._incarnation_by_image: dict[str, int] = {}
+        # The storage keys of the images that a restore has found on top of a guest's open image.
+        self._unused_overlays: set[str] = set()
         self._next_on_changed, self._next_on_started = (
             cluster.store.on_changed,
             cluster.store.on_started,
@@ -67,6 +72,23 @@ class DiskChecks:
             names = {vdis[ref].location for ref in recorded.event.vdis}
             chosen = [x for x in stored if x.partition("|")[2] in names and self._is_partial(x)]
             self._checks.chosen_imports |= {read_content(stored, key) for key in chosen}
+        if isinstance(recorded.event, VdiCreated) and recorded.event.is_found:
+            self._unused_overlays |= self._overlays_on_open_images(recorded.event.location)
+
+    def _overlays_on_open_images(self, name: str) -> set[str]:
+        """Return the keys of the images `name` whose backing file is a guest's top image.
+
+        An interrupted snapshot leaves such an overlay. It never had valid content, because the
+        guest continues to write to its backing file.
+        """
+        opened = {
+            x for disks in guests_with_images(self._checks.pool).values() for x in disks.values()
+        }
+        return {
+            key
+            for key, data in self._cluster.storage.items()
+            if key.partition("|")[2] == name and decode(data, SimulatedDisk).backing in opened
+        }
 
     def _on_domains_changed(self, vms: list[str]) -> None:
         self._next_on_changed(vms)
@@ -261,6 +283,21 @@ class DiskChecks:
         for key, data in stored.items():
             location, _, name = key.partition("|")
             backing = "" if name == MARKER else decode(data, SimulatedDisk).backing
-            if backing and f"{location}|{backing}" not in stored:
+            if backing and f"{location}|{backing}" not in stored and not self._is_unused(key):
                 broken.append(name)
         return broken
+
+    def _is_unused(self, key: str) -> bool:
+        """Return whether an image is an unused overlay that is still empty, childless and unusable.
+
+        The pool does not link such an overlay to its base, so the base is deleted with its disk.
+        """
+        if key not in self._unused_overlays:
+            return False
+        stored, name = self._cluster.storage, key.partition("|")[2]
+        images = {
+            x: decode(stored[x], SimulatedDisk) for x in stored if not x.endswith(f"|{MARKER}")
+        }
+        has_data = bool(images[key].content) or any(x.backing == name for x in images.values())
+        vdis = [x for x in self._checks.pool.vdis.values() if x.location == name]
+        return not has_data and all(x.is_incomplete for x in vdis)
