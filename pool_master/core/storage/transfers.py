@@ -14,6 +14,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replicator_access
+from pool_master.core.rules.image_candidates import is_found
 from pool_master.core.rules.lookup import task_of, vdi_of
 from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
 from pool_master.core.rules.storage.conversion_clones import is_clone_id
@@ -107,6 +108,12 @@ def _import(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Even
     vdi = vdi_of(pool, request.vdi)
     assert_disk_writable(pool, context.actor, vdi, context.label)
     guard_vdi(pool, vdi, VdiOperation.DATA_DESTROY)
+    if is_found(vdi) and vdi.is_incomplete and vdi.parent == NULL_VDI:
+        # An import retains the image's backing file, which the pool would delete or merge.
+        raise OperationNotAllowed(
+            f"the disk {vdi.uuid} was found after a pool restore, and may depend on an image "
+            "that the pool does not keep for it; import into a new disk"
+        )
     has_isos = type_of(pool.srs[vdi.config.SR]).has_isos
     _check_format(request, (RAW,) if has_isos else (*IMPORT_FORMATS, QCOW2_DELTA))
     if is_disk_of_replica(pool, vdi) and (error := replica_reserve_error(pool, vdi.config.SR)):

@@ -23,6 +23,7 @@ from pool_master.core.state.sr_generation import SrRollback
 from pool_master.core.state.storage import NewDisk
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
+from pool_master.core.storage.transfers import DiskTransfer, decide_import
 from pool_master.core.vm.interrupted_transfers import (
     INSTALLATION_METHOD,
     TRANSFER_METHOD,
@@ -33,6 +34,7 @@ from shared.protocol.sr_marks import MarkKind, departure_mark, image_mark
 from shared.protocol.storage import DiskObservation
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import SrRef, VdiRef, VmRef, VtpmRef, derive
 from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import GIB, HOST_2, OTHER_VM, OTHER_VM_UUID, VM, task, vm_created
@@ -425,6 +427,15 @@ def test_a_scan_does_not_let_the_overlay_of_an_interrupted_snapshot_block_the_di
     pool.images[SR] = [an_image(successor_name(pool), pool.disk().location)]
     pool.restore().lost = pool.example
     pool.call("SR.scan", SR).snapshot()
+
+
+def test_no_data_is_imported_into_an_overlay_whose_base_the_pool_may_delete() -> None:
+    pool = RewoundPool().start().back_up()
+    pool.images[SR] = [an_image(successor_name(pool), pool.disk().location)]
+    (overlay,) = filter(is_found, pool.restore().example.pool.vdis.values())
+    context = pool.example.next_context("import")
+    with pytest.raises(OperationNotAllowed, match="import into a new disk"):
+        decide_import(pool.example.pool, DiskTransfer(vdi=overlay.ref), context)
 
 
 def test_a_scan_links_incomplete_found_images_so_that_the_lower_one_is_kept() -> None:
