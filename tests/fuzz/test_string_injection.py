@@ -30,10 +30,11 @@ def test_no_method_lets_a_string_inject_anything_into_hosts(
         with fuzzed_pool(1) as pool:
             texts = HostileTexts(pool, texts_per_map, map_texts)
             texts.listen()
+            first = pending[0]
             while pending and not texts.is_crowded:
-                texts.try_message(name := pending.popleft())
+                texts.try_message(pending.popleft())
             pool.pool.wait(SETTLE_DELAY_S)
-            pool.assert_well(f"the messages up to {name}")
+            pool.assert_well(f"the messages from {first} on")
         texts.assert_plain()
         for action in texts.told:
             assert_harmless(action, tmp_path)
