@@ -138,37 +138,6 @@ class TpmGuest:
         until(lambda: find() == list(directories), what="old copies are deleted", timeout_s=60.0)
 
 
-@pytest.mark.parametrize("kind", ["local", "nfs", "rbd"])
-def test_a_restore_in_place_brings_the_tpm_back_and_its_snapshot_keeps_the_later_one(
-    stage: LabPool, srs: dict[str, str], kind: str, tmp_path: Path
-) -> None:
-    if kind not in srs:
-        pytest.skip(lab_ceph.SKIP_REASON or "")
-    api, tpm = stage.api, TpmGuest.create(stage, srs[kind])
-    vm, uuid = tpm.guest.vm, api.VM.get_uuid(tpm.guest.vm)
-
-    def boot() -> str:
-        """Start the guest, and return the secret in its TPM."""
-        before = len(tpm.guest.output)
-        api.VM.start_on(vm, stage.hosts["host1"], False, False)
-        tpm.guest.wait_for_output(r"(?s)lab guest: TPM 2.*tick 1 ", after=before)
-        return str(re.findall(r"tpm: \w+ (\d+)", tpm.guest.output)[-1])
-
-    saved = boot()
-    tpm.verify_on("host1")
-    vmpool(stage.pool, "backup", "run", "--vm", uuid, "--to", str(tmp_path), "--new")
-    api.VM.hard_shutdown(vm)
-    api.VTPM.set_contents(*api.VM.get_VTPMs(vm), "")
-    assert (later := boot()) != saved
-
-    options = ("--from", str(tmp_path), "--in-place", "--hard-shutdown", "--yes")
-    snapshot = json_output(stage.pool, "backup", "restore", uuid, *options)["snapshot"]
-    assert boot() == saved
-    api.VM.revert(api.VM.get_by_uuid(snapshot))
-    assert boot() == later
-    api.VM.hard_shutdown(vm)
-
-
 def test_a_tpm_moves_with_the_disk_of_a_halted_vm_and_then_follows_its_vm(
     stage: LabPool, srs: dict[str, str]
 ) -> None:
@@ -325,6 +294,37 @@ def test_uefi_variables_that_only_the_sr_has_survive_a_power_cut(
         lambda: all(map(api.PBD.get_currently_attached, api.SR.get_PBDs(srs["local"]))),
         what="the host has plugged its SR",
     )
+
+
+@pytest.mark.parametrize("kind", ["local", "nfs", "rbd"])
+def test_a_restore_in_place_brings_the_tpm_back_and_its_snapshot_keeps_the_later_one(
+    stage: LabPool, srs: dict[str, str], kind: str, tmp_path: Path
+) -> None:
+    if kind not in srs:
+        pytest.skip(lab_ceph.SKIP_REASON or "")
+    api, tpm = stage.api, TpmGuest.create(stage, srs[kind])
+    vm, uuid = tpm.guest.vm, api.VM.get_uuid(tpm.guest.vm)
+
+    def boot() -> str:
+        """Start the guest, and return the secret in its TPM."""
+        before = len(tpm.guest.output)
+        api.VM.start_on(vm, stage.hosts["host1"], False, False)
+        tpm.guest.wait_for_output(r"(?s)lab guest: TPM 2.*tick 1 ", after=before)
+        return str(re.findall(r"tpm: \w+ (\d+)", tpm.guest.output)[-1])
+
+    saved = boot()
+    tpm.verify_on("host1")
+    vmpool(stage.pool, "backup", "run", "--vm", uuid, "--to", str(tmp_path), "--new")
+    api.VM.hard_shutdown(vm)
+    api.VTPM.set_contents(*api.VM.get_VTPMs(vm), "")
+    assert (later := boot()) != saved
+
+    options = ("--from", str(tmp_path), "--in-place", "--hard-shutdown", "--yes")
+    snapshot = json_output(stage.pool, "backup", "restore", uuid, *options)["snapshot"]
+    assert boot() == saved
+    api.VM.revert(api.VM.get_by_uuid(snapshot))
+    assert boot() == later
+    api.VM.hard_shutdown(vm)
 
 
 def test_a_tpm_moves_with_the_disk_of_a_running_vm_and_survives_a_power_cut(
