@@ -19,7 +19,7 @@ from shared.xenapi.virtual_hardware import (
 )
 
 _FIRST_QEMU_WITH_AVX: Final = (7, 2)
-# No level includes this. Without it, QEMU 7.2 refuses to enable xsave, and Linux hangs at its boot.
+# No level includes this feature, but Linux hangs at boot if QEMU 7.2 emulates xsave without it.
 _XSAVE_WORKAROUND: Final = "xsaveopt"
 
 

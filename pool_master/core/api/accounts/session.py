@@ -262,8 +262,9 @@ class EventGetLog:
     the steps of actions. The key initiator selects the starts and results of one user's actions.
     These keys fail with OPERATION_NOT_ALLOWED while the audit index is being built. So does
     complete=true, with which no entry lacks its names or details: it equals the event's message on
-    NATS. A response may then have fewer entries than the limit although more events follow. So may
-    that of a user with scoped roles, whose call fails if it meets only 10,000 hidden events.
+    NATS. A response may then have fewer entries than the limit although more events follow. The
+    same holds for a user with scoped roles, for whom one call examines at most 10,000 events. It
+    fails with OPERATION_NOT_ALLOWED if all of these are hidden.
 
     The key after_position resumes after an entry. Its value is that entry's sequence, id and time,
     joined by slashes, or is empty at the start. The call fails with EVENTS_LOST if the log does not
