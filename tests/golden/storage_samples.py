@@ -9,6 +9,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.state import arguments as args
 from pool_master.core.state.sr_generation import SrRollback
 from pool_master.core.state.storage import (
+    ChainFault,
     Doubt,
     NewDisk,
     RestoreResult,
@@ -100,6 +101,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     rev.VdiImageLost(vdi=VDI, parent=BASE, location="image.qcow2"),
     rev.SrCompared(sr=SR),
     rev.SrWaitEnded(sr=SR),
+    rev.VdiChainChecked(vdi=VDI, fault=ChainFault.UNREADABLE),
     rev.VdisDoubted(vdis=(VDI,), doubt=Doubt.IMPORT),
     gev.SrGenerationsAdvanced(generations={"sr": (7, 1_700_000_000)}),
     gev.SrRollbackDetected(

@@ -102,6 +102,12 @@ def _(pool: Pool, event: ev.VdiImageLost, _recorded: RecordedEvent, vdi: Vdi) ->
 
 
 @applies
+def _(pool: Pool, event: ev.VdiChainChecked, _recorded: RecordedEvent, vdi: Vdi) -> Touched:
+    pool.put(with_changes(vdi, chain_fault=event.fault))
+    return []
+
+
+@applies
 def _(pool: Pool, _event: ev.SrCompared, _recorded: RecordedEvent, sr: Sr) -> Touched:
     return pool.put(with_changes(sr, comparison=None))
 

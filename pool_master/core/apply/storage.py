@@ -275,7 +275,7 @@ def _(pool: Pool, event: ev.VdiMeasured, _recorded: RecordedEvent, vdi: Vdi) -> 
 # The VDI fields that move with the content when two disks are exchanged.
 _CONTENT_FIELDS: Final = (
     *("location", "format", "physical_utilisation", "parent", "content"),
-    *("missing", "is_incomplete", "is_pristine", "is_unverified"),
+    *("missing", "is_incomplete", "is_pristine", "is_unverified", "chain_fault"),
 )
 
 

@@ -5,7 +5,7 @@ See docs/design/event-log.md#disks-after-a-restore.
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.host import GuestImages
-from pool_master.core.state.storage import Doubt
+from pool_master.core.state.storage import ChainFault, Doubt
 from shared.xenapi.refs import NULL_VDI, HostRef, PoolRef, SrRef, VdiRef
 
 
@@ -62,6 +62,13 @@ class SrWaitEnded(Event, frozen=True, kw_only=True):
     """A user has skipped an SR that cannot be scanned. The disks in other SRs stop waiting for it."""
 
     sr: SrRef
+
+
+class VdiChainChecked(Event, frozen=True, kw_only=True):
+    """A scan could not follow the disk's chain to its end. Without a `fault`, it now can."""
+
+    vdi: VdiRef
+    fault: ChainFault | None = None
 
 
 class VdisDoubted(Event, frozen=True, kw_only=True):

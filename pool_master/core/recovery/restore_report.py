@@ -15,6 +15,7 @@ from pool_master.core.rules.image_candidates import (
     DISKS_BY_LINEAGE,
     DISKS_BY_RESULT,
     UNCOMPARED_SRS,
+    UNREADABLE_DISKS,
     UNVERIFIED_DISKS,
     assess,
     awaited_srs,
@@ -22,6 +23,8 @@ from pool_master.core.rules.image_candidates import (
     guests_with_images,
     is_auxiliary,
     is_compared,
+    is_unreadable,
+    may_be_unknown_base,
     open_images,
     owners_of,
     unscanned_srs,
@@ -88,7 +91,7 @@ def _waits(pool: Pool) -> Iterator[Entry]:
         yield EntryKind.WAITING, sr.uuid, f"The SR {_sr_name(pool, sr)} is being scanned."
     held = open_images(pool)
     for disk in UNVERIFIED_DISKS.find(pool):
-        if disk.ref in held or not is_compared(pool, disk):
+        if disk.ref in held or not is_compared(pool, disk) or may_be_unknown_base(pool, disk):
             continue
         if is_auxiliary(pool, disk) or not assess(pool, disk).doubt:
             yield EntryKind.WAITING, "", "The disks are being verified."
@@ -115,6 +118,7 @@ def _decisions(pool: Pool) -> Iterator[Entry]:
                 f"since the pool backup, run `vmpool sr-stop-waiting uuid={sr.uuid}`."
             )
         yield EntryKind.DECISION, sr.uuid, text
+    yield from _unreadable_disks(pool)
     yield from ((EntryKind.DECISION, vm.uuid, text) for vm, text in departed_vms(pool))
     for host in pool.hosts.values():
         for uuid in (x for x in host.guest_images if pool.vm_of_uuid(x) is None):
@@ -129,6 +133,19 @@ def _decisions(pool: Pool) -> Iterator[Entry]:
         if not is_auxiliary(pool, disk) and (
             text := describe_decision(pool, disk, is_held=disk.ref in held)
         ):
+            yield EntryKind.DECISION, disk.uuid, text
+
+
+def _unreadable_disks(pool: Pool) -> Iterator[Entry]:
+    for sr in pool.srs.values():
+        for disk in UNREADABLE_DISKS.find(pool, sr.ref):
+            text = (
+                f"The image {disk.location} in {_sr_name(pool, sr)}, or one of its base images, was "
+                "unreadable. The SR's found disks are blocked, and its older images are not merged, "
+                f"because it may depend on them. Repair it, and run `vmpool sr scan {sr.uuid}`. If "
+                "this entry remains, run `vmpool pool-declare-rewound`. If its data is not needed, "
+                f"run `vmpool vdi destroy {disk.uuid}`."
+            )
             yield EntryKind.DECISION, disk.uuid, text
 
 
@@ -160,7 +177,7 @@ def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:
     sentences = [f"After a restore, the {disk_name(pool, disk)} cannot be used: {doubt}."]
     if unscanned_srs(pool):
         sentences.append("`vmpool pool restore-report` names the SRs that have not been scanned.")
-    is_gone = disk.missing and not disk.is_incomplete
+    is_gone = disk.missing and not (disk.is_incomplete or is_unreadable(disk))
     if is_gone or is_held:
         sentences.append(
             "If it has moved to an SR that is newer than the backup, reattach that SR."
@@ -224,7 +241,8 @@ def _leftovers(pool: Pool) -> Iterator[Entry]:
     undecided = (x for x in UNVERIFIED_DISKS.find(pool) if not is_auxiliary(pool, x))
     candidates = {image.ref for disk in undecided for image in assess(pool, disk).candidates}
     for image in DISKS_BY_RESULT.find(pool, RestoreResult.FOUND):
-        if not (image.is_unverified or image.ref in candidates or vbds_of_vdi(pool, image.ref)):
+        is_blocked = image.is_unverified or is_unreadable(image)
+        if not (is_blocked or image.ref in candidates or vbds_of_vdi(pool, image.ref)):
             sr = _sr_name(pool, pool.srs[image.config.SR])
             text = (
                 f"The found disk {image.uuid} in {sr} is {_describe_origin(pool, image)}. If it is "

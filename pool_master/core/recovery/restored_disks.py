@@ -14,7 +14,8 @@ The controller here then verifies the disks:
 
 Safety: adopting an image swaps it with the disk's old one, so no image is lost (I47). An image that
 a guest has open stays unverified until it belongs to that guest's VM, and so is neither merged nor
-deleted, even if the pool does not know the guest.
+deleted, even if the pool does not know the guest. So do the base images and found disks of an SR
+with an unreadable disk, which may depend on any of them.
 
 See docs/design/event-log.md#disks-after-a-restore.
 """
@@ -48,6 +49,8 @@ from pool_master.core.rules.image_candidates import (
     is_compared,
     is_found,
     is_unattached,
+    is_unreadable,
+    may_be_unknown_base,
     open_images,
     owners_of,
     replica_disks_of,
@@ -106,6 +109,8 @@ def decide_restored_disks(pool: Pool, context: Context) -> list[ev.Event]:
         disk = draft.pool.vdis.get(ref)
         if disk is None or not disk.is_unverified:
             continue  # Another disk has just adopted its image.
+        if may_be_unknown_base(draft.pool, disk):
+            continue
         needs_no_choice = is_auxiliary(draft.pool, disk) and is_compared(pool, disk)
         if relatives := _undecided_relatives(draft.pool, disk) if needs_no_choice else []:
             if not is_complete:
@@ -167,6 +172,12 @@ def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev
         raise OperationNotAllowed(
             f"{image.uuid} is neither a disk without a VM, nor a replica of the disk {name}; "
             "`vmpool pool restore-report` lists the candidates. Detach a candidate that a VM has"
+        )
+    if image.chain_fault:
+        raise OperationNotAllowed(
+            f"the pool does not know the base images of {image.uuid}, and could delete them; "
+            "repair its chain, and run `vmpool sr scan`. If it is still refused, run "
+            "`vmpool pool-declare-rewound`"
         )
     if image.missing and not image.is_incomplete:
         raise VdiMissing(image.config.SR, image.ref)
@@ -252,7 +263,7 @@ def _verify_missing_auxiliary(pool: Pool, disk: Vdi, context: Context) -> list[e
     A snapshot continues in a new image if it was cloned in a volume group, or was moved. A replica
     has the lineage of its VM's disk, and so cannot tell its successor from a later replica.
     """
-    if is_found(disk) and not disk.is_incomplete:
+    if is_found(disk) and not (disk.is_incomplete or is_unreadable(disk)):
         return [sev.VdiForgotten(vdi=disk.ref)]
     if disk.is_a_snapshot and not (assessment := assess(pool, disk)).doubt:
         return _adopt(pool, disk, assessment.candidates[0], context)
@@ -281,7 +292,8 @@ def _adopt(pool: Pool, disk: Vdi, image: Vdi, context: Context) -> list[ev.Event
             draft.add(*_discard_memory(vm), *_follow_replication(pool, vm, (disk, image), context))
             if image.config.SR != disk.config.SR:
                 draft.add(*_follow_vtpm(draft.pool, vm))
-        if disk.missing and not (disk.is_incomplete or vbds_of_vdi(pool, image.ref)):
+        is_gone = disk.missing and not (disk.is_incomplete or is_unreadable(disk))
+        if is_gone and not vbds_of_vdi(pool, image.ref):
             draft.add(sev.VdiForgotten(vdi=image.ref))
     return [*draft.events, rev.VdisVerified(vdis=(disk.ref,), are_adopted=is_other)]
 

@@ -26,7 +26,7 @@ from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.host import GuestImages
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ConfiguredReplication
-from pool_master.core.state.storage import Doubt, RestoreResult, Sr, Vdi
+from pool_master.core.state.storage import ChainFault, Doubt, RestoreResult, Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import VdiType
@@ -36,6 +36,7 @@ UNVERIFIED_DISKS: Final = Index[Vdi]("vdis", lambda vdi: vdi.is_unverified)
 UNCOMPARED_SRS: Final = Index[Sr]("srs", lambda sr: sr.comparison is not None)
 DISKS_BY_RESULT: Final = Index[Vdi]("vdis", lambda vdi: vdi.restore_result)
 DISKS_BY_LINEAGE: Final = Index[Vdi]("vdis", lambda vdi: vdi.managed and lineage_of(vdi))
+UNREADABLE_DISKS: Final = Index[Vdi]("vdis", lambda vdi: is_unreadable(vdi) and vdi.config.SR)
 _WITH_LEFTOVERS: Final = Index[Vm]("vms", lambda vm: bool(vm.replication and vm.replication.unused))
 _BY_LOCATION: Final = Index[Vdi]("vdis", lambda vdi: vdi.location)
 _BY_BOOT_IMAGE: Final = Index[Vdi](
@@ -133,7 +134,7 @@ def guest_disks(pool: Pool, vm: Vm, images: dict[str, str]) -> dict[str, Vdi] | 
             found = [
                 x for x in own if children_of(pool, found[0].ref) == (x.ref,) and not x.missing
             ]
-        if len(found) != 1 or not is_compared(pool, found[0]):
+        if len(found) != 1 or not is_compared(pool, found[0]) or is_unreadable(found[0]):
             return None
         disks[device] = found[0]
     return disks
@@ -148,6 +149,17 @@ def owners_of(pool: Pool, vdi: Vdi) -> list[Vm]:
 def is_found(vdi: Vdi) -> bool:
     """Return whether a restore has found the VDI's image, and no disk has adopted it."""
     return vdi.restore_result is RestoreResult.FOUND
+
+
+def is_unreadable(vdi: Vdi) -> bool:
+    """Return whether a restored pool could not read an image of the disk's chain."""
+    return vdi.chain_fault is ChainFault.UNREADABLE
+
+
+def may_be_unknown_base(pool: Pool, image: Vdi) -> bool:
+    """Return whether an unreadable disk may depend on this base image or found disk."""
+    is_possible = not image.managed or (is_found(image) and not is_unreadable(image))
+    return is_possible and bool(UNREADABLE_DISKS.find(pool, image.config.SR))
 
 
 def is_auxiliary(pool: Pool, vdi: Vdi) -> bool:
@@ -197,6 +209,9 @@ def assess(pool: Pool, disk: Vdi) -> Assessment:
     candidates = [x for x in {x.ref: x for x in images}.values() if is_compared(pool, x)]
     if not is_compared(pool, disk):
         return Assessment(candidates, "its SR has not been scanned since the restore")
+    if is_unreadable(disk):
+        has_rivals = any(x.ref != disk.ref for x in candidates)
+        return Assessment(candidates, "an image of its chain is unreadable", is_lasting=has_rivals)
     if not candidates:
         return Assessment(_unrelated_candidates(pool, disk), "its image is gone")
     if doubt := _lasting_doubt(pool, disk, candidates):
@@ -229,6 +244,8 @@ def _doubt(pool: Pool, disk: Vdi, image: Vdi) -> str:
         return "its image is unreadable, or was still being written at the time of the pool backup"
     if image.ref == disk.ref:
         return ""
+    if may_be_unknown_base(pool, image):
+        return "the only candidate may be the base of an unreadable image"
     if was_created_as_replica(image):
         return "the only candidate is a replica, which may be older"
     relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(disk))

@@ -225,6 +225,13 @@ class Doubt(StrEnum):
     IMPORT = "import"  # an import that the log does not know has failed
 
 
+class ChainFault(StrEnum):
+    """The reason why a restored pool does not know on which images a disk depends."""
+
+    UNREADABLE = "unreadable"  # an image of its chain, so any image of its SR may be its base
+    UNLINKED = "unlinked"  # its base is gone, or it is the overlay of an interrupted snapshot
+
+
 class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """VDI: a virtual disk.
 
@@ -243,6 +250,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         is_unverified: the pool was restored, and this may not be the disk's current image. The disk
             cannot be used (I47).
         doubt: the reason why a person must choose the image of this unverified disk.
+        chain_fault: the reason why `parent` may not be the base of the disk's image.
     """
 
     ref: VdiRef
@@ -256,6 +264,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_temporary: bool = False
     is_unverified: bool = False
     doubt: Doubt | None = None
+    chain_fault: ChainFault | None = None
     restore_result: RestoreResult | None = None
     merge_retry: MergeRetry | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]

@@ -10,7 +10,8 @@ recovery/restored_disks.py then decides which image each disk continues with.
 
 Safety: a comparison changes only records. A found disk is a managed VDI, which garbage collection
 never deletes. All images of the SR stay unverified until the comparison is complete, so it can take
-several scans.
+several scans. A disk whose chain cannot be followed gets a `chain_fault`, which protects its
+possible bases.
 
 See docs/design/event-log.md#disks-after-a-restore.
 """
@@ -29,6 +30,7 @@ from pool_master.core.rules.storage.unknown_disks import BASE_COPY, names_to_ski
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
+    ChainFault,
     Doubt,
     RestoreResult,
     Sr,
@@ -46,7 +48,7 @@ from shared.protocol.storage import SKIPPED_MAX, DiskObservation, StorageObserva
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.errors import SrBackendFailure
-from shared.xenapi.refs import NULL_VDI, VdiRef, derive, derive_ref
+from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
 
 FOUND_DISK: Final = "Found after a pool restore"
 # Limits the size of one decision. The next scan continues the comparison.
@@ -97,6 +99,26 @@ def _doubt_marked_disks(pool: Pool, sr: Sr, marks: list[str]) -> list[ev.Event]:
     return [rev.VdisDoubted(vdis=doubted, doubt=Doubt.IMPORT)] if doubted else []
 
 
+def clear_chain_faults(
+    pool: Pool, sr: SrRef, observed: StorageObservation
+) -> list[rev.VdiChainChecked]:
+    """Return the events for the disks whose whole chain an ordinary scan has read and linked.
+
+    A disk that is based on another disk keeps its fault. Only a comparison turns that into a base.
+    """
+    vdis = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr)]
+    bases = {x.location for x in vdis if not (x.managed or x.is_incomplete)}
+    backing = {x.location: x.backing for x in observed.disks}
+
+    def is_linked(name: str) -> bool:
+        chain = [name]
+        while (below := backing.get(chain[-1])) and below in bases and below not in chain:
+            chain.append(below)
+        return below == ""
+
+    return [rev.VdiChainChecked(vdi=x.ref) for x in vdis if x.chain_fault and is_linked(x.location)]
+
+
 class _Comparison:
     """Derives the events for the images of one scan.
 
@@ -110,7 +132,7 @@ class _Comparison:
         self._pool, self._scan, self.found_count = pool, scan, 0
         comparison = pool.srs[scan.sr].comparison
         self._is_storage_older = comparison is not None and comparison.is_storage_older
-        self._marks = frozenset(observed.marks)
+        self._marks, self._skipped = frozenset(observed.marks), frozenset(observed.skipped)
         vdis = (pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", scan.sr))
         self._known = {vdi.location: vdi for vdi in vdis}
         unreadable = (
@@ -197,11 +219,31 @@ class _Comparison:
         for name, image in self._images.items():
             if name not in self._refs and name not in self._known:
                 created = self._created(image, parent=NULL_VDI, is_base=False)
-                yield [with_changes(created, is_incomplete=True)]
+                fault = self._chain_fault(name, is_incomplete=True)
+                checked = rev.VdiChainChecked(vdi=created.vdi, fault=fault)
+                yield [with_changes(created, is_incomplete=True), checked]
+        for vdi in (x for x in self._known.values() if x.managed and x.is_unverified):
+            fault = self._chain_fault(vdi.location, is_incomplete=vdi.is_incomplete)
+            if fault != vdi.chain_fault:
+                yield [rev.VdiChainChecked(vdi=vdi.ref, fault=fault)]
         lost = [x for x in self._known.values() if x.is_unverified and x.location not in self._refs]
         # Children come first, so that no record refers to a forgotten base.
         for vdi in sorted(lost, key=lambda x: -len(layers_of(self._pool, x))):
             yield self._record_loss(vdi)
+
+    def _chain_fault(self, name: str, *, is_incomplete: bool) -> ChainFault | None:
+        """Return the fault of a disk, once all images with a complete chain have been recorded.
+
+        A complete disk whose base is gone needs none, because it counts as lost.
+        """
+        if name in self._refs or name not in self._images:
+            return None
+        chain = [name]
+        while (below := self._backing(chain[-1])) and below in self._images and below not in chain:
+            chain.append(below)
+        if chain[-1] in self._skipped:
+            return ChainFault.UNREADABLE
+        return ChainFault.UNLINKED if is_incomplete else None
 
     def _record_image(self, image: DiskObservation) -> list[ev.Event]:
         """Return the events for an image whose backing files have all been recorded."""
@@ -269,7 +311,8 @@ class _Comparison:
         """
         if vdi.location in self._images and (not vdi.managed or vdi.is_incomplete):
             return []
-        if not vdi.managed or vdi.restore_result is RestoreResult.FOUND:
+        is_unreadable = self._chain_fault(vdi.location, is_incomplete=False) is not None
+        if not vdi.managed or (vdi.restore_result is RestoreResult.FOUND and not is_unreadable):
             return [sev.VdiForgotten(vdi=vdi.ref)]
         below = () if vdi.is_a_snapshot else layers_of(self._pool, vdi)[1:]
         bases = (x for x in below if not self._is_disk_again(x))

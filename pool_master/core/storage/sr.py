@@ -39,7 +39,7 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
-from pool_master.core.storage.comparison import compare_sr
+from pool_master.core.storage.comparison import clear_chain_faults, compare_sr
 from pool_master.core.storage.deletion import collect_unused_images
 from pool_master.core.storage.disk_configs import storage_config
 from pool_master.core.storage.isos import is_library, record_found_isos, record_missing_isos
@@ -355,6 +355,7 @@ def _on_scanned(
         *_record_disk_sizes(pool, operation, observed)[: CHANGES_PER_SCAN_MAX - len(new)],
         *new,
         *rebase_events(pool, operation.sr, observed, new),
+        *clear_chain_faults(pool, operation.sr, observed),
         task_succeeded(operation),
         *delete_unused_memory_images(pool, operation.identity),
         # Any image may be the base of a skipped image.

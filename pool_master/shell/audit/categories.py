@@ -70,6 +70,7 @@ _TYPES_BY_CATEGORY: Final = {
         PoolBackupStored
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased PbdScanScheduled
         DiskRecordsOutdated GuestImagesReported GuestImagesSettled VdiImageLost SrCompared
+        VdiChainChecked
         VdisDoubted VdisVerified SrGenerationsAdvanced SrRollbackDetected SrRollbackEnded
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
         FailoverForecastCompleted FailoverForecastFailed HostLoadChanged AlertsResolved

@@ -315,6 +315,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "SrRollbackEnded": "the SR {sr} has its current generation again",
     "SrRollbackAccepted": "the older copy of the SR {sr} was accepted",
     "SrWaitEnded": "the disks in other SRs no longer wait for the scan of the SR {sr}",
+    "VdiChainChecked": "the base images of {vdi} were checked after the restore",
     "VdisDoubted": "a person must choose the images of some disks",
     "VdisVerified": "disks were verified after the restore",
     "VdiCreated": "the disk {vdi} was created",

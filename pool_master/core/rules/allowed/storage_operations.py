@@ -20,7 +20,8 @@ from pool_master.core.rules.storage.disks import (
 from pool_master.core.rules.storage.generations import rollback_error
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import Sr, Vbd, Vdi
+from pool_master.core.state.storage import RestoreResult, Sr, Vbd, Vdi
+from shared.storage.disk_names import boot_image
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VdiOperation, VdiType
 from shared.xenapi.errors import (
@@ -190,9 +191,14 @@ def _content_error(vdi: Vdi, operation: VdiOperation) -> XenApiError | None:
 
 
 def _is_allowed_unverified(pool: Pool, vdi: Vdi, operation: VdiOperation) -> bool:
-    """Return whether the operation only removes the record of a disk that is known to be gone."""
-    is_gone = vdi.missing and not vdi.is_incomplete and pool.srs[vdi.config.SR].comparison is None
-    return is_gone and operation in _ALLOWED_ON_ANY_DISK
+    """Return whether the operation only removes a disk that is gone, or that cannot be chosen."""
+    if operation not in _ALLOWED_ON_ANY_DISK or pool.srs[vdi.config.SR].comparison is not None:
+        return False
+    if vdi.chain_fault and vdi.restore_result is not RestoreResult.FOUND:
+        guests = (x for host in pool.hosts.values() for x in host.guest_images.values())
+        names = {vdi.location, boot_image(vdi.location)}
+        return all(names.isdisjoint(images.values()) for images in guests)
+    return vdi.missing and not vdi.is_incomplete
 
 
 def _use_error(pool: Pool, vdi: Vdi, operation: VdiOperation) -> XenApiError | None:
