@@ -11,6 +11,8 @@ the SR finishes the deletion.
 Safety: a host that failed while creating a disk on top of an image may have succeeded, although the
 event log does not have the new disk. That image is neither merged nor deleted until the host has
 scanned the SR. A scan deletes an image only if neither the event log nor the storage shows a child.
+Such a host can also create its disk after another host has deleted it. The disk's name therefore
+stays recorded until that scan, which would otherwise take it for a user's disk.
 """
 
 from typing import Final
@@ -24,8 +26,10 @@ from pool_master.core.rules.storage.disks import (
     may_have_unknown_child,
 )
 from pool_master.core.rules.storage.sr_access import is_mapped_by_dead_host
+from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.rules.storage.unknown_disks import record_abandoned_image
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.storage import StorageOperationRecord, Vdi
 from pool_master.core.storage.disk_configs import storage_config
 from pool_master.core.storage.operations import (
     StorageSaga,
@@ -34,10 +38,11 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.suspend_images import delete_images
+from shared.protocol.codec import EPOCH
 from shared.protocol.messages import HostAction
 from shared.protocol.storage import DeleteDisk, StorageObservation
 from shared.xenapi.enums import VdiOperation
-from shared.xenapi.refs import VdiRef
+from shared.xenapi.refs import NULL_VM, PbdRef, VdiRef
 
 
 def _delete_action(pool: Pool, operation: StorageOperationRecord) -> HostAction | None:
@@ -59,7 +64,7 @@ def _on_deleted(
     sizes, vdi = record_sr_size(pool, operation, observed), pool.vdis.get(operation.vdi)
     if vdi is None:
         return [*sizes, task_succeeded(operation)]
-    destroyed = sev.VdiDestroyed(vdi=vdi.ref)
+    destroyed = [sev.VdiDestroyed(vdi=vdi.ref), *_record_late_image(pool, operation, vdi)]
     parent = pool.vdis.get(vdi.parent)
     if (
         parent is None
@@ -68,9 +73,23 @@ def _on_deleted(
         or children_of(pool, parent.ref) != (vdi.ref,)
         or may_have_unknown_child(pool, parent)
     ):
-        return [*sizes, destroyed, task_succeeded(operation)]
+        return [*sizes, *destroyed, task_succeeded(operation)]
     task, step = operation.task, operation.step + 1
-    return [*sizes, destroyed, sev.StorageOperationAdvanced(task=task, step=step, vdi=parent.ref)]
+    return [*sizes, *destroyed, sev.StorageOperationAdvanced(task=task, step=step, vdi=parent.ref)]
+
+
+def _record_late_image(pool: Pool, deletion: StorageOperationRecord, vdi: Vdi) -> list[ev.Event]:
+    """Return the event that records a deleted image again, if a lost host may still create it.
+
+    On a shared LUN, a host that loses its lease stops creating disks.
+    """
+    is_abandoned = vdi.is_incomplete and (not vdi.managed or vdi.image_of != NULL_VM)
+    if not is_abandoned or type_of(pool.srs.get(deletion.sr)).needs_fencing:
+        return []
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", deletion.sr))
+    if not any(pbd.currently_attached and pbd.scan_due != EPOCH for pbd in pbds):
+        return []
+    return [record_abandoned_image(deletion, f"late/{vdi.location}", vdi.config, vdi.location)]
 
 
 def _continue_on_other_host(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:

@@ -11,10 +11,11 @@ overlay and the clone of an interrupted operation are worthless, and are recorde
 
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.storage.sr_types import new_disk_location, type_of
+from pool_master.core.rules.storage.unknown_disks import record_abandoned_image
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, Vdi
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.live_disks import record_abandoned_image, record_base_image
+from pool_master.core.storage.live_disks import record_base_image
 from shared.protocol.storage import DiskObservation, DiskSpec
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.refs import NULL_VDI, derive

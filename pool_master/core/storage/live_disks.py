@@ -29,7 +29,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vm,
     vdi_in,
 )
-from pool_master.core.rules.storage.unknown_disks import BASE_COPY
+from pool_master.core.rules.storage.unknown_disks import BASE_COPY, record_abandoned_image
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
@@ -38,7 +38,6 @@ from pool_master.core.state.storage import (
     StorageTask,
     Vbd,
     Vdi,
-    VdiConfig,
 )
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -71,7 +70,6 @@ from shared.xenapi.refs import (
     SrRef,
     VdiRef,
     derive,
-    derive_ref,
 )
 
 # The capability of hosts whose hypervisor can switch a running guest to an overlay.
@@ -336,21 +334,6 @@ def record_abandoned_overlays(
         for number, source in sources.items()
         if source is not None
     ]
-
-
-def record_abandoned_image(
-    operation: StorageOperationRecord, purpose: str, config: VdiConfig, location: str
-) -> VdiCreated:
-    """Return the event that records an image which may exist, so that a scan deletes it."""
-    return VdiCreated(
-        vdi=VdiRef(derive_ref(operation.identity, purpose)),
-        uuid=derive(operation.identity, purpose),
-        config=with_changes(config, name_label=BASE_COPY, read_only=True),
-        location=location,
-        format=location.rpartition(".")[2],
-        managed=False,
-        is_incomplete=True,
-    )
 
 
 def record_overlays(

@@ -39,6 +39,21 @@ def may_have_left_disks(pool: Pool, operation: StorageOperationRecord, error_cod
     return error_code == HostNotLive.code or (is_exposed and error_code in _OUTAGE_CODES)
 
 
+def record_abandoned_image(
+    operation: StorageOperationRecord, purpose: str, config: VdiConfig, location: str
+) -> VdiCreated:
+    """Return the event that records an image which may exist, so that a scan deletes it."""
+    return VdiCreated(
+        vdi=VdiRef(derive_ref(operation.identity, purpose)),
+        uuid=derive(operation.identity, purpose),
+        config=with_changes(config, name_label=BASE_COPY, read_only=True),
+        location=location,
+        format=location.rpartition(".")[2],
+        managed=False,
+        is_incomplete=True,
+    )
+
+
 def may_have_changed_volume(pool: Pool, operation: StorageOperationRecord, error_code: str) -> bool:
     """Return whether a failed deletion or resize on a shared LUN may still have taken effect.
 
