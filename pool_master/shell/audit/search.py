@@ -45,6 +45,7 @@ log = structlog.get_logger(__name__)
 type Entry = dict[str, str]
 
 EVENTS_READ_MAX: Final = 1_000
+ACTION_EVENTS_READ_MAX: Final = 100_000
 INDEX_PAGES_MAX: Final = 30
 ROUTINE_COUNTED_MAX: Final = 2_000
 WORDS_MAX: Final = 8
@@ -67,7 +68,8 @@ async def search_log(
 
     Raises:
         InvalidValue: a key is unknown, or a value is invalid.
-        OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
+        OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete. Or
+            the matching actions have too many events.
     """
     for key in filters.keys() - {*_SHARED_KEYS, *_OWN_KEYS}:
         raise InvalidValue(key, f"unknown key; valid keys: {', '.join(_OWN_KEYS + _SHARED_KEYS)}")
@@ -284,13 +286,26 @@ class _Search:
 async def _read_actions(
     audit: AuditLog, actions: list[str], keys: Sequence[str], scope: AuditScope | None
 ) -> dict[str, list[Entry]]:
-    """Return the visible events of each action that have one of `keys`, oldest first."""
-    found = dict[str, list[Entry]]()
+    """Return the visible events of each action that have one of `keys`, oldest first.
+
+    Raises:
+        OperationNotAllowed: there are too many. A part of them could hide an action's failure.
+    """
+    found, left = dict[str, list[Entry]](), ACTION_EVENTS_READ_MAX
     for batch in batched(actions, LIST_VALUES_MAX, strict=False):
         query = AuditQuery(after_sequence=min(map(int, batch)) - 1, limit=AUDIT_ROWS_MAX)
-        rows = await audit.feed.search(query, [[f"action/{action}" for action in batch], keys])
-        for entry in await audit.visible_entries(rows, scope):
-            found.setdefault(entry["action"], []).append(entry)
+        while True:
+            rows = await audit.feed.search(query, [[f"action/{x}" for x in batch], keys])
+            if (left := left - len(rows)) < 0:
+                raise OperationNotAllowed(
+                    f"these {len(actions)} actions have more than {ACTION_EVENTS_READ_MAX} "
+                    "events; use a lower limit, or list single events"
+                )
+            for entry in await audit.visible_entries(rows, scope):
+                found.setdefault(entry["action"], []).append(entry)
+            if len(rows) < query.limit:
+                break
+            query = replace(query, after_sequence=rows[-1].sequence)
     return found
 
 

@@ -103,6 +103,20 @@ def test_a_search_that_is_cut_short_says_so_and_can_be_continued(teams, monkeypa
     assert (found, cuts[0], cuts[-1]) == (expected, "true", "false")
 
 
+def test_headlines_do_not_depend_on_the_size_of_a_read(teams, monkeypatch):
+    end = str(teams.pool.call("event.get_current_id"))
+    expected = rows(teams.pool, before=end)
+    monkeypatch.setattr(search, "AUDIT_ROWS_MAX", 7)
+    assert rows(teams.pool, before=end) == expected
+
+
+def test_a_search_is_refused_instead_of_showing_incomplete_actions(teams, monkeypatch):
+    monkeypatch.setattr(search, "ACTION_EVENTS_READ_MAX", 7)
+    with pytest.raises(Refused, match="use a lower limit"):
+        rows(teams.pool)
+    assert headlines(teams.pool, limit="1")
+
+
 def test_a_scoped_user_finds_only_visible_text(teams):
     anna = teams.user("anna", Role.VM_ADMIN, WEB)
     assert any(x.startswith("started web") for x in headlines(anna, search="web start"))
