@@ -1,1 +1,1 @@
-import"./chunk-YVEOW747.js";
+import"./chunk-EPGOLQD6.js";

@@ -6,7 +6,7 @@ thread cannot run another event loop, so a browser fixture must have at most mod
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -129,6 +129,20 @@ def open_form(page: Any, name: str) -> Any:
     """Open the dialog whose button and form have this name, and return the form's locator."""
     page.get_by_role("button", name=name).click()
     return page.get_by_role("form", name=name)
+
+
+def answer_calls(page: Any, method: str, answer: Callable[..., Any]) -> None:
+    """Answer an API method instead of the pool, unless `answer` returns None for its parameters."""
+
+    def respond(route: Any) -> None:
+        call = route.request.post_data_json
+        result = answer(*call["params"][1:]) if call["method"] == method else None
+        if result is None:
+            route.fallback()
+        else:
+            route.fulfill(json={"jsonrpc": "2.0", "id": call["id"], "result": result})
+
+    page.route("**/jsonrpc", respond)
 
 
 def reload_with(page: Any, table: str, **fields: Any) -> None:

@@ -12,8 +12,8 @@ import { TextWithCode } from "../text-with-code";
 import { formatInstant } from "../time";
 import { lookUp } from "../untrusted";
 import { MomentButton, RefusalBadge } from "./audit-log";
-import { fetchEventsBefore, LATEST_SEQUENCE, significantEvents, type Filter } from "./log";
-import { keyOf, search, useSearch, type Action, type Routine, type Row } from "./search";
+import { readPages, significantEvents, type Filter } from "./log";
+import { keyOf, searchAtLeast, useSearch, type Action, type Routine, type Row } from "./search";
 import { actorName, describeEvent } from "./sentences";
 
 export const CATEGORIES: Record<string, string> = {
@@ -23,7 +23,10 @@ export const CATEGORIES: Record<string, string> = {
   change: "Change",
   system: "System",
 };
-const LINES_MAX = 200;
+const FIRST_LINES = 200;
+
+/** The first lines of an expander, and whether further ones may follow. */
+type Lines = { texts: string[]; hasMore: boolean };
 
 const ofAction =
   <Value,>(read: (action: Action) => Value) =>
@@ -94,17 +97,21 @@ export function AuditTable({ filter }: { filter: Filter }) {
 
 export function Headline({ action }: { action: Action }) {
   const text = describeEvent(action);
-  const matching = action.steps.map(describeEvent);
+  const matching = [...new Set(action.steps.map(describeEvent))];
   const hasSteps =
     action.last !== action.action || /Accepted$|^Vm(Created|Destroyed)$/.test(action.type);
-  const loadSteps = async () => {
-    const events = await fetchEventsBefore(LATEST_SEQUENCE, LINES_MAX, { action: action.action });
-    // A long headline omits some of a request's changes or results.
-    const steps = significantEvents(events).filter(
-      ({ part, sequence, message }) =>
-        part === "step" || (sequence !== action.action && !action.message.includes(message)),
-    );
-    return steps.map(describeEvent);
+  const loadSteps = async (count: number): Promise<Lines> => {
+    const texts = new Set<string>();
+    for await (const page of readPages("after", "0", count, { action: action.action })) {
+      // A long headline omits some of a request's changes or results.
+      const steps = significantEvents(page).filter(
+        ({ part, sequence, message }) =>
+          part === "step" || (sequence !== action.action && !action.message.includes(message)),
+      );
+      for (const step of steps) texts.add(describeEvent(step));
+      if (texts.size > count) break;
+    }
+    return { texts: [...texts], hasMore: texts.size > count };
   };
   return (
     <div title={action.cause}>
@@ -121,10 +128,11 @@ export function Headline({ action }: { action: Action }) {
 }
 
 export function RoutineWork({ row, filter }: { row: Routine; filter: Filter }) {
-  const load = async () => {
+  const load = async (count: number): Promise<Lines> => {
     const range = { after: row.after, before: row.before, routine: "only" };
-    const actions = (await search({ ...filter, ...range }, LINES_MAX)).rows as Action[];
-    return actions.map((x) => `${formatInstant(new Date(x.time))}: ${describeEvent(x)}`);
+    const { rows, end } = await searchAtLeast({ ...filter, ...range }, count);
+    const describe = (x: Action) => `${formatInstant(new Date(x.time))}: ${describeEvent(x)}`;
+    return { texts: (rows as Action[]).map(describe), hasMore: !!end.before };
   };
   return (
     <Expander load={load}>
@@ -133,39 +141,51 @@ export function RoutineWork({ row, filter }: { row: Routine; filter: Filter }) {
   );
 }
 
-/** A summary that expands to the lines of `load`. With `matching` lines, it is expanded and shows those. */
+/**
+ * A summary that expands to the lines of `load`, which returns at least `count` lines if there are so many. With
+ * `matching` lines, it is expanded and shows those. "Show more" shows ten times as many lines.
+ */
 function Expander({
   load,
   matching = [],
   children,
 }: {
-  load: () => Promise<string[]>;
+  load: (count: number) => Promise<Lines>;
   matching?: string[];
   children: ComponentChildren;
 }) {
-  const loaded = useSignal<string[]>();
-  const lines = matching.length > 0 ? matching.slice(-LINES_MAX) : loaded.value;
-  const refresh = async () => (loaded.value = await load());
+  const loaded = useSignal<Lines>();
+  const limit = useSignal(FIRST_LINES);
+  const lines = matching.length > 0 ? { texts: matching, hasMore: false } : loaded.value;
+  async function show(count: number): Promise<void> {
+    const found = matching.length > 0 ? loaded.value : await load(count);
+    if (count >= limit.value) [loaded.value, limit.value] = [found, count];
+  }
   return (
     <details
       class="steps"
       open={matching.length > 0 || undefined}
       onToggle={({ currentTarget }) => {
         if (currentTarget.open && matching.length === 0)
-          void reportFailure("Load events", refresh());
+          void reportFailure("Load events", show(limit.value));
       }}
     >
       <summary>{children}</summary>
       <ul>
-        {[...new Set(lines)].map((text) => (
-          <li key={text}>
+        {lines?.texts.slice(0, limit.value).map((text, index) => (
+          <li key={index}>
             <TextWithCode text={text} />
           </li>
         ))}
-        {!lines?.length && <li>{lines ? "No further events." : "Loading events…"}</li>}
-        {lines?.length === LINES_MAX && (
+        {!lines?.texts.length && <li>{lines ? "No further events." : "Loading events…"}</li>}
+        {lines && (lines.hasMore || lines.texts.length > limit.value) && (
           <li>
-            Run <code>vmpool audit --steps --routine</code> for the complete list.
+            <button
+              type="button"
+              onClick={() => void reportFailure("Load events", show(10 * limit.value))}
+            >
+              Show more
+            </button>
           </li>
         )}
       </ul>

@@ -63,13 +63,9 @@ const HIDDEN_TYPES = new Set([
   "BackupTargetScanned",
 ]);
 
-/** Return the last `limit` matching events before `sequence`, oldest first. By default, bookkeeping events are excluded. */
-export async function fetchEventsBefore(
-  sequence: string,
-  limit: number,
-  criteria: Filter = {},
-): Promise<LogEvent[]> {
-  const filter = { bookkeeping: "false", ...criteria, before: sequence, limit: String(limit) };
+/** Return up to `limit` of the last events before `sequence`, oldest first, without bookkeeping events. */
+export async function fetchEventsBefore(sequence: string, limit: number): Promise<LogEvent[]> {
+  const filter = { bookkeeping: "false", before: sequence, limit: String(limit) };
   return call("event.get_log", filter) as Promise<LogEvent[]>;
 }
 
@@ -82,6 +78,30 @@ export const fetchEventsOfType = (type: string, since: Date, limit: number) =>
     limit: String(limit),
     bookkeeping: "true",
   }) as Promise<LogEvent[]>;
+
+const PAGE_EVENTS_MAX = 1_000;
+
+/**
+ * Yield pages of the matching events before or after `sequence`, the nearest event first. Each request asks for twice as
+ * many as the previous one. Only an empty page is the end, because a scoped user can get a short one before that.
+ */
+export async function* readPages(
+  direction: "before" | "after",
+  sequence: string,
+  firstLimit: number,
+  criteria: Filter = {},
+): AsyncGenerator<LogEvent[]> {
+  let position = sequence;
+  for (let wanted = firstLimit; ; wanted *= 2) {
+    const limit = String(Math.min(wanted, PAGE_EVENTS_MAX));
+    const filter = { bookkeeping: "false", ...criteria, [direction]: position, limit };
+    const page = (await call("event.get_log", filter)) as LogEvent[];
+    if (page.length === 0) return;
+    if (direction === "before") page.reverse();
+    position = page.at(-1)!.sequence;
+    yield page;
+  }
+}
 
 const neverAborted = new AbortController().signal;
 
@@ -121,11 +141,12 @@ export const significantEvents = (events: LogEvent[]): LogEvent[] =>
       event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event)),
   );
 
-/** The numbers of events to search for a significant one. An idle pool logs long runs of hidden events. */
-const SEARCH_LIMITS = [20, 500];
+const SEARCH_FIRST_EVENTS = 20;
+/** The limit of the search for a significant event. An idle pool logs long runs of hidden events. */
+const SEARCH_EVENTS_MAX = 20_000;
 
 /**
- * Return the nearest significant event before or after `sequence`, if there is one within the last of SEARCH_LIMITS.
+ * Return the nearest significant event before or after `sequence`, if there is one within SEARCH_EVENTS_MAX events.
  * Events with the time `exceptAt` are skipped.
  */
 export async function findSignificantEvent(
@@ -133,12 +154,11 @@ export async function findSignificantEvent(
   isAfter = false,
   exceptAt = "",
 ): Promise<LogEvent | undefined> {
-  for (const limit of SEARCH_LIMITS) {
-    const events = await (isAfter ? fetchEventsAfter : fetchEventsBefore)(sequence, limit);
-    const found = significantEvents(events)
-      .filter(({ time }) => time !== exceptAt)
-      .at(isAfter ? 0 : -1);
-    if (found || events.length < limit) return found;
+  let count = 0;
+  for await (const page of readPages(isAfter ? "after" : "before", sequence, SEARCH_FIRST_EVENTS)) {
+    const found = significantEvents(page).find(({ time }) => time !== exceptAt);
+    count += page.length;
+    if (found || count >= SEARCH_EVENTS_MAX) return found;
   }
   return undefined;
 }

@@ -23,7 +23,7 @@ export function ObjectHistory({ object }: { object: Ref }) {
   };
   return (
     <>
-      {page.rows.length === 0 && <p class="detail">No events.</p>}
+      {page.rows.length === 0 && <p class="detail">No {page.end.before && "recent "}events.</p>}
       <ol class="event-list">
         {page.rows.map((row) => (
           <Boundary key={keyOf(row)} as="li">

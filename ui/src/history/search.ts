@@ -24,10 +24,10 @@ const TYPING_DELAY_MS = 250;
 const REFRESH_DELAY_MS = 1_000;
 /** A view that follows a busy pool takes at most about this share of the leader's time. */
 const REFRESH_TIME_SHARE = 0.1;
-const EXPORT_REQUESTS_MAX = 200;
+const REQUESTS_MAX = 200;
 
 /** Return the newest rows that match, newest first. */
-export async function search(filter: Filter, limit = PAGE_ACTIONS): Promise<Page> {
+async function search(filter: Filter, limit = PAGE_ACTIONS): Promise<Page> {
   const result = await call("event.search_log", { ...filter, limit: String(limit) });
   const found = result as unknown as (Row | End | (LogEvent & { row: "step" }))[];
   const rows: Row[] = [];
@@ -41,22 +41,47 @@ export async function search(filter: Filter, limit = PAGE_ACTIONS): Promise<Page
 export const keyOf = (row: Row): string =>
   row.row === "action" ? `${row.action} ${row.message}` : `routine ${row.after}`;
 
+/** Return the key of the action or the routine work to which a row belongs. An action can have several headlines. */
+const groupOf = (row: Row): string => (row.row === "action" ? row.action : keyOf(row));
+
 /** Return the page with the next earlier rows appended. An action can be part of both. */
 async function extend(filter: Filter, { rows, end }: Page, limit?: number): Promise<Page> {
   const earlier = await search({ ...filter, before: end.before }, limit);
-  const joined = new Map(rows.map((row) => [keyOf(row), row]));
-  for (const row of earlier.rows) {
-    const later = joined.get(keyOf(row));
-    joined.set(keyOf(row), later ? withEarlierSteps(later, row) : row);
+  const joined = Map.groupBy(rows, groupOf);
+  for (const [key, group] of Map.groupBy(earlier.rows, groupOf)) {
+    const later = joined.get(key);
+    const isSplit = later && group[0]!.row === "action";
+    joined.set(key, isSplit ? joinParts(group as Action[], later as Action[]) : group);
   }
-  return { ...earlier, rows: [...joined.values()] };
+  return { ...earlier, rows: [...joined.values()].flat() };
 }
 
-/** A part of an action without steps means that the headline matches, which makes the steps needless. */
-function withEarlierSteps(later: Row, earlier: Row): Row {
-  if (later.row !== "action" || earlier.row !== "action") return later;
-  const needsSteps = later.steps.length && earlier.steps.length;
-  return { ...later, steps: needsSteps ? [...earlier.steps, ...later.steps] : [] };
+/**
+ * Join the rows that two responses have for one action. The headlines are those of the earlier part, because that was
+ * requested last, and a running action may have got further results. The last headline has the steps.
+ */
+function joinParts(earlier: Action[], later: Action[]): Action[] {
+  const parts = [earlier, later].map((part) => part.at(-1)!);
+  // A part without steps means that the headline matches, which makes the steps needless.
+  const steps = parts.every((x) => x.steps.length > 0) ? parts.flatMap((x) => x.steps) : [];
+  const last = String(Math.max(...parts.map((x) => Number(x.last))));
+  return earlier.map((row) => ({ ...row, last, steps: row === earlier.at(-1) ? steps : [] }));
+}
+
+/** Search until there are `count` rows, the log ends, or REQUESTS_MAX is reached. */
+export async function searchAtLeast(filter: Filter, count: number): Promise<Page> {
+  const limit = Math.min(count, ACTIONS_MAX);
+  let page = await search(filter, limit);
+  for (let sent = 1; page.end.before && page.rows.length < count && sent < REQUESTS_MAX; sent++)
+    page = await extend(filter, page, limit);
+  return page;
+}
+
+/** Return the sequence number of the last event before a time, if there is one. */
+export async function lastSequenceBefore(time: Date): Promise<number | undefined> {
+  const filter = { until: time.toISOString(), show: "events", limit: "1" };
+  const [first] = (await call("event.search_log", filter)) as Partial<LogEvent>[];
+  return first?.sequence ? Number(first.sequence) : undefined;
 }
 
 const sleep = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -106,10 +131,7 @@ export function useSearch(filter: Filter) {
 
 /** Return all matching actions and their matching steps, with routine work, and whether the limit has left none out. */
 export async function searchAll(filter: Filter): Promise<[LogEvent[], isComplete: boolean]> {
-  const all = { ...filter, routine: "true" };
-  let page = await search(all, ACTIONS_MAX);
-  for (let count = 1; page.end.before && count < EXPORT_REQUESTS_MAX; count++)
-    page = await extend(all, page, ACTIONS_MAX);
+  const page = await searchAtLeast({ ...filter, routine: "true" }, Number.POSITIVE_INFINITY);
   const events = (page.rows as Action[]).flatMap(({ steps, ...action }) => [action, ...steps]);
   return [events, !page.end.before];
 }

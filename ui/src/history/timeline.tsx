@@ -17,6 +17,7 @@ import {
   significantEvents,
   type LogEvent,
 } from "./log";
+import { lastSequenceBefore } from "./search";
 import { actorName, describeEvent } from "./sentences";
 import { returnToPresent, isTimelineOpen, lastEvent, showMoment, shownTime } from "./moment";
 import { lookUp } from "../untrusted";
@@ -29,22 +30,37 @@ const TIME_RANGES_S: Record<string, number> = {
   year: 31_536_000,
 };
 const STEPS = 1_000;
-const MARKS_MAX = 300;
+/** The marks are those of the latest events, and of the last ones in each earlier slice of the range. */
+const LATEST_EVENTS = 300;
+const SLICES = 40;
+const SLICE_EVENTS = 100;
 /** The slider must be still for this long before the pool is queried. */
 const DEBOUNCE_MS = 120;
+
+/** Return the times of significant events since `start`. One response may cover only the last seconds of that range. */
+async function fetchMarks(start: number): Promise<number[]> {
+  const times: number[] = [];
+  let [before, until] = [LATEST_SEQUENCE, Date.now()];
+  const sliceMs = (until - start) / SLICES;
+  for (;;) {
+    const limit = before === LATEST_SEQUENCE ? LATEST_EVENTS : SLICE_EVENTS;
+    const events = await fetchEventsBefore(before, limit);
+    if (!events[0]) break;
+    times.push(...significantEvents(events).map(({ time }) => Date.parse(time)));
+    until = Math.min(Date.parse(events[0].time), until - sliceMs);
+    const last = until > start && (await lastSequenceBefore(new Date(until)));
+    if (!last) break;
+    before = String(last + 1);
+  }
+  return [...new Set(times)].filter((time) => time >= start);
+}
 
 export function Timeline() {
   const range = useSignal("hour");
   const milliseconds = lookUp(TIME_RANGES_S, range.value)! * 1_000;
   const start = useMemo(() => Date.now() - milliseconds, [milliseconds]);
   const fractionOf = (time: number) => Math.max(0, Math.min(1, (time - start) / milliseconds));
-  const marks = useQuery(
-    () =>
-      fetchEventsBefore(LATEST_SEQUENCE, MARKS_MAX, { since: new Date(start).toISOString() }).then(
-        (events) => significantEvents(events),
-      ),
-    [start],
-  );
+  const marks = useQuery(() => fetchMarks(start), [start]);
 
   let timer = 0;
   function slide(step: number) {
@@ -76,11 +92,8 @@ export function Timeline() {
         </select>
         <IconButton icon="previous" label="Previous event" onClick={() => void step(false)} />
         <div class="slider">
-          {marks?.map((event) => (
-            <i
-              key={event.sequence}
-              style={{ left: `${100 * fractionOf(Date.parse(event.time))}%` }}
-            />
+          {marks?.map((time) => (
+            <i key={time} style={{ left: `${100 * fractionOf(time)}%` }} />
           ))}
           <input
             type="range"

@@ -1,1 +1,0 @@
-import{c as t}from"./chunk-T3VI72EH.js";import{Yb as n}from"./chunk-YVEOW747.js";async function f(a,{ref:r,name_label:e}){let o={label:"Name",value:e};await n({title:e?`Rename ${e}`:"Set name",confirmLabel:"Rename",text:o,run:i=>t(m=>m.set(a,r,"name_label",e,i.text)).send()})}export{f as a};

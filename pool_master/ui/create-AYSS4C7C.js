@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-6QXNW3CH.js";import"./chunk-3SL64J6K.js";import"./chunk-HWWBCZ3B.js";import"./chunk-T3VI72EH.js";import"./chunk-2Q4HSKW6.js";import"./chunk-NXNXIIGN.js";import"./chunk-7DFUQHYR.js";import"./chunk-YVEOW747.js";export{o as CreateVm,m as images,r as isos};

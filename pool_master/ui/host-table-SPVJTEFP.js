@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-DXUERH6N.js";import"./chunk-2H2624P6.js";import"./chunk-WOYD6XKD.js";import"./chunk-76GMZCXK.js";import"./chunk-BZKQTQ47.js";import"./chunk-HGGETEO3.js";import"./chunk-YVEOW747.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-ICGAXSLY.js";import"./chunk-OL35Q7CT.js";import"./chunk-XRGZP3BW.js";import"./chunk-2Q4HSKW6.js";import"./chunk-NXNXIIGN.js";import"./chunk-YVEOW747.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
