@@ -1,1 +1,1 @@
-import"./chunk-EPGOLQD6.js";
+import"./chunk-WOTSY6CP.js";

@@ -71,6 +71,18 @@ def test_a_refused_failover_does_not_prevent_the_others(
     assert xenapi.VM.get_failover_request(kept)["action"] == PLANNED_FAILOVER
 
 
+def test_every_replica_from_another_pool_is_listed(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+    for number in range(51):
+        make_replica(xenapi, make_vm(f"held {number}"), "home")
+    open_view(page, "Replicas")
+    card = region(page, "Replicas from home")
+    card.get_by_role("button", name="Fail over all 51").wait_for()
+
+    card.get_by_role("button", name="Show more (1)").click()
+
+    until(lambda: card.get_by_role("link", name="held").count() == 51, what="all are listed")
+
+
 def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
     page: Any, xenapi: Any, make_vm: MakeVm
 ) -> None:

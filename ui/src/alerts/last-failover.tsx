@@ -4,6 +4,7 @@ import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import { call } from "../api/xenapi";
 import { Card } from "../card";
+import { FirstItems } from "../first-items";
 import { hosts, linkTo } from "../model/view";
 import { Badge } from "../severity";
 import { Table, type Column } from "../table";
@@ -12,7 +13,7 @@ import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
 
 const POLL_INTERVAL_MS = 10_000;
-const STEPS_MAX = 50;
+const FIRST_STEPS = 50;
 
 /** A VM that a failure stopped. Times are seconds since the failure, and null if the step has not happened. */
 interface Outage {
@@ -122,11 +123,14 @@ export function LastFailover() {
 const Details = ({ report: { steps, vms, notes } }: { report: Report }) => (
   <div class="stack">
     <ol class="facts">
-      {steps.slice(0, STEPS_MAX).map(([seconds, text], index) => (
-        <li key={index}>
-          <span class="detail">{formatSeconds(seconds)}</span> {text}
-        </li>
-      ))}
+      <FirstItems
+        count={FIRST_STEPS}
+        items={steps.map(([seconds, text], index) => (
+          <li key={index}>
+            <span class="detail">{formatSeconds(seconds)}</span> {text}
+          </li>
+        ))}
+      />
     </ol>
     <Table
       label="Affected VMs"

@@ -3,7 +3,7 @@
 import { pastRecords } from "../api/live";
 import { call } from "../api/xenapi";
 import { Card } from "../card";
-import { Badge, type Tone } from "../severity";
+import { Badge, Notice, type Tone } from "../severity";
 import { Table, type Column } from "../table";
 import { TextWithCode } from "../text-with-code";
 import { useQuery } from "../use-query";
@@ -16,6 +16,8 @@ import {
 } from "./catalog";
 
 const POLL_INTERVAL_MS = 5_000;
+/** ENTRIES_MAX in shared/xenapi/restore_report.py. */
+const ENTRIES_MAX = 500;
 const ALERTS = new Set([
   POOL_ACCESS_ROLLED_BACK,
   POOL_LOG_REWOUND,
@@ -64,8 +66,16 @@ function Report() {
   if (!entries?.length) return null;
   const rows = [...SECTIONS.keys()].flatMap((kind) => entries.filter((x) => x.kind === kind));
   const isDone = !entries.some(({ kind }) => kind === "waiting" || kind === "decision");
+  const full = [...SECTIONS].filter(
+    ([kind]) => entries.filter((x) => x.kind === kind).length >= ENTRIES_MAX,
+  );
   return (
     <Card title="Restore report" icon="alert" aside={isDone && "All disks are verified"}>
+      {full.map(([kind, [label]]) => (
+        <Notice key={kind} tone="warning">
+          Only the first {ENTRIES_MAX} entries of the section “{label}” are listed.
+        </Notice>
+      ))}
       <Table
         label="Entries of the restore report"
         rows={rows}

@@ -9,6 +9,7 @@ import { call, originOf } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { tryEach } from "../try-each";
+import { FirstItems } from "../first-items";
 import { FormDialog } from "../form-dialog";
 import { FailoverAllButton, SiteReplica } from "../vm/site-replica";
 import { isRemoteReplica, remotePools } from "../vm/site-replication";
@@ -19,7 +20,7 @@ import { Card, EmptyState } from "../card";
 import { Table, type Column } from "../table";
 
 const ACCOUNT_VALIDITY_DAYS = 3_650;
-const ROWS_MAX = 50;
+const FIRST_ROWS = 50;
 /** The default replication policy retains replicas at least this long anyway. */
 const MIN_RETENTION_HOURS_DEFAULT = 6;
 /** The pattern that the pool requires for names of remote pools. */
@@ -133,12 +134,15 @@ export function RemotePools() {
       {[...Map.groupBy(replicas, (vm) => vm.held_replica.source!)].map(([source, vms]) => (
         <Card key={source} title={`Replicas from ${source}`} icon="replica">
           <ul class="devices">
-            {vms.slice(0, ROWS_MAX).map((vm) => (
-              <li key={vm.ref}>
-                <a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a>
-                <SiteReplica vm={vm} />
-              </li>
-            ))}
+            <FirstItems
+              count={FIRST_ROWS}
+              items={vms.map((vm) => (
+                <li key={vm.ref}>
+                  <a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a>
+                  <SiteReplica vm={vm} />
+                </li>
+              ))}
+            />
           </ul>
           {vms.length > 1 && <FailoverAllButton vms={vms} />}
         </Card>

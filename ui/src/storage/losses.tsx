@@ -1,29 +1,19 @@
 // Lists the objects that the pool would lose with an SR or a host.
 
-import { useState } from "preact/hooks";
+import { FirstItems } from "../first-items";
 import type { Loss } from "../host/shown-plan";
-import { formatCount } from "../model/view";
 
 const LINES_PER_PAGE = 20;
 
 /** A list that shows its first lines, and ten times as many after each click. */
-export function ObjectList({ texts }: { texts: string[] }) {
-  const [limit, setLimit] = useState(LINES_PER_PAGE);
-  return (
-    <ul>
-      {texts.slice(0, limit).map((text, index) => (
-        <li key={index}>{text}</li>
-      ))}
-      {texts.length > limit && (
-        <li>
-          <button type="button" onClick={() => setLimit(10 * limit)}>
-            Show more ({formatCount(texts.length - limit)})
-          </button>
-        </li>
-      )}
-    </ul>
-  );
-}
+export const ObjectList = ({ texts }: { texts: string[] }) => (
+  <ul>
+    <FirstItems
+      count={LINES_PER_PAGE}
+      items={texts.map((text, index) => <li key={index}>{text}</li>)}
+    />
+  </ul>
+);
 
 /** Return the reason why the pool would refuse one of these losses, or "". */
 export const blockerOf = (losses: Loss[]): string =>

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-VRP267YO.js";import"./chunk-6AXKHYRJ.js";import"./chunk-S34BSRZT.js";import"./chunk-6MY63BXO.js";import"./chunk-PC7GWNWB.js";import"./chunk-ITTMY37F.js";import"./chunk-2NWKV6PS.js";import"./chunk-EPGOLQD6.js";export{o as CreateVm,m as images,r as isos};

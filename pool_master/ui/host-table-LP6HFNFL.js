@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-PO43UKOF.js";import"./chunk-EXOIYZEQ.js";import"./chunk-EI2IFRJV.js";import"./chunk-76GMZCXK.js";import"./chunk-LP6D6ZCW.js";import"./chunk-HGGETEO3.js";import"./chunk-EPGOLQD6.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-343ZFXUD.js";import"./chunk-UCC2PEKK.js";import"./chunk-BLWC6IEW.js";import"./chunk-PC7GWNWB.js";import"./chunk-ITTMY37F.js";import"./chunk-EPGOLQD6.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
