@@ -41,7 +41,7 @@ from pool_master.core.state.validation import Validation
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, OtherOperationInProgress
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
 
 # A removal fails if it has not started within this time. The leader's machine polls the job queue
@@ -225,4 +225,6 @@ def set_machines(self: PoolRecord, value: dict[str, dict[str, str]]) -> list[ev.
     removed now, if there is one. The key `nats_servers` is 1 for a master, 2 for a master that also
     runs the arbiter, and otherwise 0. The key `warning` describes the effect of removing a master.
     """
+    for uuid in (uuid for uuid, machine in value.items() if "name" not in machine):
+        raise InvalidValue("value", f"the machine {uuid} has no name")
     return [ev.FieldSet(object_class="pool", ref=self.ref, field="machines", value=value)]

@@ -179,3 +179,9 @@ def test_a_hosts_own_storage_leaves_with_it_only_if_that_is_empty() -> None:
     example.when_lost().then_apply()
     example.when_called("host.destroy", HOST).then_apply()
     assert [*example.pool.srs] == [kept, shared]
+
+
+def test_a_machine_without_a_name_is_refused() -> None:
+    given(*a_pool(1)).when_called("pool.set_machines", POOL, {"id": {"needed": ""}}).then_refused(
+        "INVALID_VALUE", "value", "the machine id has no name"
+    )
