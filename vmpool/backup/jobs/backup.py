@@ -228,8 +228,9 @@ class BackupWorker:
 
     def _report_lost_pool_backups(self) -> None:
         """Tell the pool if its own backups have vanished from a directory, so that it adds one."""
-        (pool,) = api(self.client).pool.get_all()
-        stored = api(self.client).pool.get_state_backups(pool)
+        (pool,) = api(self.client).pool.get_all_records().values()
+        # A master of 0.3.0 lacks the field. It still runs while dpkg has only unpacked the package.
+        stored = pool.get("state_backups", {})
         key_id = stored.get(self.schedule, {}).get("key_id")
         if key_id and isinstance(self.target, Store) and not has_pool_backups(self.target, key_id):
             api(self.client).VM_backup.report_pool_backup(self.schedule, "")

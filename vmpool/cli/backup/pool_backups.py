@@ -16,7 +16,7 @@ from shared.backup.selection import AmbiguousRestorePoint, NoRestorePoint, selec
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags
-from vmpool.backup.store.records import fetch_backup_records
+from vmpool.backup.store.records import fetch_backup_records, is_leader_updated
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.client.alerts import describe_error
 from vmpool.client.batch import Batch
@@ -78,7 +78,8 @@ def run_in_pool(
             refs.append(find(client, "VM", name))
     # An empty list selects all VMs of the schedule.
     runs = {schedule_name: refs} if refs or not vms else {}
-    if refs and not schedule_name:
+    # A leader with 0.3.0 always uses its default schedule.
+    if refs and not schedule_name and is_leader_updated(client):
         runs = client.call("VM_backup.get_destinations", refs)
     for name, group in runs.items():
         label = f"Backing up to the schedule {name}" if name else "Backing up"
