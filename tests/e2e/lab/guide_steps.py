@@ -210,6 +210,21 @@ def _discard_restored_vm(reader: Reader, _output: str) -> None:
     reader.usual.vmpool("vm", "destroy", "web restored", "--disks")
 
 
+def _check_restore_in_place(reader: Reader, _output: str) -> None:
+    """Check that `web` is halted, and delete its former state, which later guides would move."""
+    web = reader.vm("web")
+    assert web["power_state"] == "Halted"
+    snapshots = (reader.call("VM.get_record", ref) for ref in web["snapshots"])
+    (former,) = (x for x in snapshots if x["name_label"].startswith("before the restore of"))
+    reader.usual.vmpool("vm", "destroy", former["uuid"], "--disks")
+
+
+def _start_after_restore_in_place(reader: Reader, output: str) -> None:
+    _check_restore_in_place(reader, output)
+    reader.type("vmpool vm start web")
+    _assert_web_is_on(reader, *reader.machines)
+
+
 def _newest_restore_point(reader: Reader) -> dict[str, str]:
     backups = json.loads(reader.usual.vmpool("backup", "list", "--json"))
     newest = max(x["restore_point"] for x in backups if x["name"] == "web")
@@ -239,6 +254,9 @@ def _assert_downloaded(reader: Reader, pattern: str) -> None:
 
 BACKUP_STEPS: Final[Steps] = {
     "vmpool backup schedule --to nas:/backups": Step(before=_prepare_backups),
+    # Disk 1 of web is its cloud-init seed.
+    "vmpool backup restore web --in-place --disk": Step(after=_start_after_restore_in_place),
+    "vmpool backup restore web --in-place": Step(after=_check_restore_in_place),
     "vmpool backup restore": Step(after=_discard_restored_vm),
     "vmpool backup unpin": Step(values=_newest_restore_point),
     "vmpool backup destroy": Step(values=_newest_restore_point),
