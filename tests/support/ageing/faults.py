@@ -12,9 +12,9 @@ from random import Random
 from typing import Final
 
 from tests.e2e.sdk.transfers import MIB
+from tests.support.ageing import worker
 from tests.support.ageing.workload import STORAGE, Workload
 from tests.support.pool import processes_naming
-from vmpool.machine.jobs import worker
 
 KILL_DELAY_MAX_S: Final = 1.5
 VICTIMS: Final = ("master", "nats", "host1", "host2", "backup worker", "qemu tools")
@@ -45,7 +45,7 @@ def kill_process(workload: Workload) -> str:
         pool.kill(victim)
         return victim
     for pid, words in processes_naming(workload.directory).items():
-        if worker.__name__ in words if victim == "backup worker" else _is_qemu_tool(words):
+        if worker.__file__ in words if victim == "backup worker" else _is_qemu_tool(words):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
     return victim

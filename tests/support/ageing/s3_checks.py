@@ -32,7 +32,9 @@ class S3Checks(Checks):
 
     def _repository(self, name: str) -> str:
         """Return the VM's own repository, which has all its backups."""
-        return self._store.current_repository(self.backup_directory(name).name).name
+        own = self._store.own_repository(self.backup_directory(name).name)
+        assert own is not None, f"{name} has no repository of its own"
+        return own.name
 
     def _images_of(self, name: str) -> set[str]:
         """Return the IDs of the restic snapshots with images of a VM."""

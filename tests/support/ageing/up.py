@@ -5,13 +5,17 @@ the intervals. No timeout and no decision is changed.
 """
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import tests.support.forked  # noqa: F401 - makes `vmpool up` fork its programs
 from pool_master.core.storage import coalescing
 from pool_master.shell.leader import reconcile_loop
 from pool_master.shell.leader.backups import run_backup_schedules
+from shared.process.own_python import PYTHON_COMMAND
+from tests.support.ageing import worker
 from vmpool.cli.app import main
+from vmpool.cli.up import pool
 from vmpool.machine.jobs.dispatcher import JobDispatcher
 
 POLL_INTERVAL_S: Final = 0.25
@@ -29,6 +33,12 @@ def shorten_intervals() -> None:
     vars(coalescing).update(OFFLINE_DELAY_S=POLL_INTERVAL_S)
 
 
+def worker_command(data: Path) -> tuple[str, ...]:
+    """Return the command that starts the job worker of worker.py."""
+    return (*PYTHON_COMMAND, worker.__file__, "--data", str(data))
+
+
 if __name__ == "__main__":
     shorten_intervals()
+    vars(pool).update(worker_command=worker_command)
     main()
