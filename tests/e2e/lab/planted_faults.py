@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from deploy.lab.hosts import Lab, LabHost
+from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
 from tests.support.pool import polling_in_background, until
 
 FAILED_MERGES: Final = 'field "name_label" = "VDI.merge" and field "status" = "failure"'
@@ -32,10 +33,16 @@ def read_only(lab: Lab, host: LabHost, path: Path) -> Iterator[None]:
 
 @contextmanager
 def separate_copy(lab: Lab, host: LabHost, directory: Path) -> Iterator[None]:
-    """Let one host mount a copy of a shared directory, such as the old NAS after a move."""
+    """Let one host mount a copy of a shared directory, such as the old NAS after a move.
+
+    An SR's generation stays shared. Otherwise the pool would block the whole SR (I62), before the
+    validation has compared what the hosts see.
+    """
     copy = lab.shared / f"copy-of-{directory.name}"
     _run_on(lab, host, "cp", "--archive", directory, copy)
-    _run_on(lab, host, "mount", "--bind", copy, directory)
+    if (generation := directory / GENERATION_SUBDIRECTORY).exists():
+        _run_on(lab, host, "mount", "--bind", generation, copy / GENERATION_SUBDIRECTORY)
+    _run_on(lab, host, "mount", "--rbind", copy, directory)
     try:
         yield
     finally:

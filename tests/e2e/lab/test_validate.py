@@ -21,6 +21,7 @@ from shared.xenapi.enums import JobPurpose
 from shared.xenapi.validation import Area, CheckResult, Outcome, Report, Selection
 from tests.e2e.lab import planted_faults
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
+from tests.e2e.sdk.devices import a_disk
 from tests.support.cli import COMMAND_TIMEOUT_S, environment
 from tests.support.forked import run_forked
 from tests.support.http import short_directory
@@ -162,6 +163,8 @@ def test_an_sr_that_is_read_only_on_one_host_fails_there_only(site: ValidatedPoo
 
 @pytest.mark.nightly
 def test_an_sr_that_is_a_separate_copy_on_one_host_fails_there_only(site: ValidatedPool) -> None:
+    # An SR gets its first generation with its first change.
+    site.api.VDI.destroy(a_disk(site.api, *site.api.SR.get_by_name_label(site.sr)))
     with planted_faults.separate_copy(site.lab, site.lab.hosts[2], site.disks):
         report = site.validate("--sr", site.sr, code=1)
     (failure,) = rows(report, Outcome.FAILED).values()
