@@ -12,7 +12,7 @@ from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.lab.nomads import Nomad, Place, Site
 from tests.support.lab.ceph import device_config, needs_ceph, running_ceph
 from tests.support.lab.guests import LabPool
-from tests.support.pool import refusal, until
+from tests.support.pool import until
 
 pytestmark = [
     needs_ceph,
@@ -70,25 +70,21 @@ def test_each_move_between_local_directories_and_a_shared_ceph(
     wait_until_empty(ceph, POOL)
 
 
-def test_a_vm_that_is_not_running_moves_between_hosts_that_each_have_their_own_ceph(
+def test_a_vm_in_each_state_moves_between_hosts_that_each_have_their_own_ceph(
     local_stage: LabPool, ceph: Ceph, directories: list[Place]
 ) -> None:
     pools = dict(zip(("first", "second"), (x.host for x in directories), strict=True))
     first, second = (Place(x, create_sr(local_stage, ceph, name, [x])) for name, x in pools.items())
     api, nomad = local_stage.api, Nomad.create(Site.of_lab(local_stage), first)
     nomad.start_and_take_snapshots()
-    # The first host would have to write the TPM state of a running guest to the second SR.
-    code, *_ = refusal(nomad.move_to, second)
-    assert code == "VM_INCOMPATIBLE_WITH_THIS_HOST"
-    nomad.assert_uninterrupted()
-
-    api.VM.suspend(nomad.vm)
     nomad.move_to(second)
+    api.VM.suspend(nomad.vm)
+    nomad.move_to(first)
     nomad.resume()
     api.VM.hard_shutdown(nomad.vm)
-    nomad.move_to(first)
+    nomad.move_to(second)
     nomad.revert_to_each_snapshot()
     nomad.become_template()
-    nomad.move_to(second)
-    nomad.copy_to(first.sr)
+    nomad.move_to(first)
+    nomad.copy_to(second.sr)
     wait_until_empty(ceph, *pools)
