@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from shared.xenapi.jobs import BackupTargetJob
+from shared.xenapi.jobs import SCAN, BackupTargetJob
 from tests.support.scopes import two_teams
 from tests.support.simulated_client import SimulatedClient
-from vmpool.backup.jobs.backup import SCAN, BackupWorker
+from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.store.directory import Store
 from vmpool.cli.backup import pool_backups
 from vmpool.client.output.render import Terminal
