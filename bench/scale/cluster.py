@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -33,6 +34,7 @@ from shared.messaging.nats_bus import connect
 from shared.messaging.topics import Topics
 from shared.process.logs import log_as_json
 from shared.process.programs import die_with_parent
+from shared.protocol.guest_networks import SECURITY_GROUPS
 from tests.support.cluster import PASSWORD, POOL, USER, RunningCluster, probe_role
 from tests.support.keys import AUTHORITY_FILE, authority, proxy_of
 from tests.support.pool import WAIT_TIMEOUT_S, until
@@ -201,6 +203,9 @@ async def _serve_hosts(cluster: RealisticCluster, pool: Pool) -> None:
     world.beginning = datetime.now(UTC) - timedelta(seconds=loop.time())
     world.timings, world.heartbeats.is_available = SimulatedTimings(), True
     restore_hosts(world, pool)
+    for host in world.hosts:  # Only the agent's program adds this to a simulated host.
+        capabilities = (*host.machine.capabilities, SECURITY_GROUPS)
+        host.machine = replace(host.machine, capabilities=capabilities)
     guests = WorkingGuests(world, pool)
     gc.freeze()
     # Without a leader, the hosts would freeze their guests while the masters load the state.
