@@ -204,8 +204,9 @@ async def _serve_hosts(cluster: RealisticCluster, pool: Pool) -> None:
     world.timings, world.heartbeats.is_available = SimulatedTimings(), True
     restore_hosts(world, pool)
     for host in world.hosts:  # Only the agent's program adds this to a simulated host.
-        capabilities = (*host.machine.capabilities, SECURITY_GROUPS)
-        host.machine = replace(host.machine, capabilities=capabilities)
+        assert host.description is not None
+        capabilities = (*host.description.capabilities, SECURITY_GROUPS)
+        host.description = replace(host.description, capabilities=capabilities)
     guests = WorkingGuests(world, pool)
     gc.freeze()
     # Without a leader, the hosts would freeze their guests while the masters load the state.
