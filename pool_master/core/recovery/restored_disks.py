@@ -53,6 +53,7 @@ from pool_master.core.rules.image_candidates import (
     may_be_unknown_base,
     open_images,
     owners_of,
+    possible_overlays,
     replica_disks_of,
     successors_of,
 )
@@ -178,6 +179,11 @@ def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev
             f"the pool does not know the base images of {image.uuid}, and could delete them; "
             "repair its chain, and run `vmpool sr scan`. If it is still refused, run "
             "`vmpool pool-declare-rewound`"
+        )
+    for overlay in possible_overlays(pool, image):
+        raise OperationNotAllowed(
+            f"{image.uuid} may be the base of the unreadable image {overlay.location}; repair that "
+            f"image, and run `vmpool sr scan`, or run `vmpool vdi destroy {overlay.uuid}`"
         )
     if image.missing and not image.is_incomplete:
         raise VdiMissing(image.config.SR, image.ref)

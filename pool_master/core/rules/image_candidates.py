@@ -162,6 +162,14 @@ def may_be_unknown_base(pool: Pool, image: Vdi) -> bool:
     return is_possible and bool(UNREADABLE_DISKS.find(pool, image.config.SR))
 
 
+def possible_overlays(pool: Pool, image: Vdi) -> list[Vdi]:
+    """Return the unreadable disks that a write to this candidate could corrupt."""
+    others = [x for x in UNREADABLE_DISKS.find(pool, image.config.SR) if x.ref != image.ref]
+    if may_be_unknown_base(pool, image):
+        return others
+    return [x for x in others if lineage_of(x) == lineage_of(image)]
+
+
 def is_auxiliary(pool: Pool, vdi: Vdi) -> bool:
     """Return whether the VDI is not a disk that guests write to, so that it needs no decision.
 

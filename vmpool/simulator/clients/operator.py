@@ -13,6 +13,7 @@ from pool_master.core.rules.image_candidates import (
     assess,
     open_images,
     owners_of,
+    possible_overlays,
     replica_disks_of,
     successors_of,
 )
@@ -243,7 +244,7 @@ def _select_image(
     siblings = [vdi_in(pool, vbd) for vm in owners for vbd in disks_of(pool, vm)]
     srs = [x.config.SR for x in siblings if not x.is_unverified]
     usable = [x for x in assess(pool, disk).candidates if x in related and x.ref not in held]
-    usable = [x for x in usable if not x.chain_fault]
+    usable = [x for x in usable if not (x.chain_fault or possible_overlays(pool, x))]
     # The alert warns that a copy which belongs to no replica may be incomplete.
     loose = [x for x in usable if was_created_as_replica(x) and not owners_of(pool, x)]
     usable = [x for x in usable if x not in loose or x == disk or is_current(x.ref)]

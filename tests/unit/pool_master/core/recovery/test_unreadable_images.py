@@ -15,7 +15,7 @@ from tests.support.storage import OTHER_VDI, SR, VDI, vdi_created
 
 
 def restore(pool: RewoundPool, *unreadable: str) -> None:
-    """Restore the pool, and wait until its scans have given up on these images."""
+    """Restore the pool, and wait for its third scan, which accepts these unreadable images."""
     pool.unreadable = unreadable
     wait_for_scans(pool.restore())
 
@@ -46,7 +46,7 @@ def refusal(pool: RewoundPool, method: str, *arguments: str) -> str:
 
 
 def destroy_leftovers(pool: RewoundPool) -> None:
-    """Destroy each readable found disk that the pool lets go."""
+    """Destroy each readable found disk, unless the pool refuses."""
     for vdi in filter(is_found, images(pool).values()):
         if vdi.location not in pool.unreadable and not refusal(pool, "VDI.destroy", vdi.ref):
             pool.call("VDI.destroy", vdi.ref)
@@ -85,7 +85,7 @@ def test_the_base_of_an_unreadable_clone_is_not_merged() -> None:
     ((top, base),) = pool.chains(clone)
     restore(pool, top)
     assert pool.start().chains()[0][1:] == [base]
-    # when: a person gives the clone up
+    # when: a person destroys the clone's disk
     pool.call("VDI.destroy", images(pool)[top].ref)
     # then
     assert base not in images(pool)
@@ -108,8 +108,21 @@ def test_a_disk_does_not_adopt_the_base_of_its_unreadable_image() -> None:
     restore(pool, top := pool.disk().location)
     assert pool.disk().location == top
     assert not any("If it was deleted" in x for x in pool.report("decision"))
-    # A person can choose it, but that does not make the pool forget the unreadable image.
-    assert top in images(pool.call("VDI.choose_image", VDI, images(pool)[base].ref))
+    assert "may be the base" in refusal(pool, "VDI.choose_image", VDI, images(pool)[base].ref)
+    assert not refusal(pool, "VDI.destroy", VDI)
+
+
+def test_a_disk_cannot_continue_below_its_unreadable_overlay_until_that_is_destroyed() -> None:
+    pool = RewoundPool().back_up()
+    top = overlay_on(pool, base := pool.disk().location)
+    restore(pool, top)
+    assert pool.disk().is_unverified
+    overlay = images(pool)[top]
+    assert f"vmpool vdi destroy {overlay.uuid}" in refusal(pool, "VDI.choose_image", VDI, VDI)
+    pool.call("VDI.destroy", overlay.ref)
+    if pool.disk().is_unverified:
+        pool.call("VDI.choose_image", VDI, VDI)
+    assert pool.start().chains() == [[base]]
 
 
 def test_an_unreadable_image_can_be_chosen_only_after_a_new_comparison() -> None:
