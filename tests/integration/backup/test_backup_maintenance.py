@@ -159,9 +159,9 @@ def fake_pool(alerts: list[dict[str, str]]) -> Mock:
             alerts.append(fields | {"timestamp": now, "status": "active"})
         if method == "message.get_all_records_where":
             return dict(enumerate(alerts))
-        return {"pool.get_all": ["pool"], "pool.get_uuid": "", "pool.get_backup_owner": ""}.get(
-            method, {}
-        )
+        pool = {"get_all": ["pool"], "get_all_records": {"pool": {}}}
+        pool |= {"get_uuid": "", "get_backup_owner": ""}
+        return pool.get(method.removeprefix("pool."), {})
 
     return Mock(call=call)
 
