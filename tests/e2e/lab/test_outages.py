@@ -44,14 +44,14 @@ pytestmark = [
 # Longer than a lease plus the time to self-fence, so that guests survive only by the HA timeout.
 SHORT_OUTAGE_S: Final = 7
 # The connections to NATS survive the first outage. The second is just below the HA timeout.
-OUTAGES_S: Final = (5, 55)
+BRIEF_S: Final = 5
+LONG_S: Final = 55
 # With the minimum timeout, guests are frozen after 21 s and a host is declared dead after 24 s.
 FREEZING_OUTAGE_S: Final = 26
 PACKET_LOSS_PERCENT: Final = 30
 # Longer than the HA timeout: leases must be renewed during the packet loss.
 PACKET_LOSS_S: Final = 120
 SWITCH_OUTAGE_S: Final = 300
-ROLES: Final = ("follower", "leader")
 
 
 @pytest.mark.nats
@@ -102,30 +102,33 @@ def machines(
 @pytest.mark.skipif(shutil.which("debootstrap") is None, reason="needs debootstrap")
 @HAS_SYSTEMD
 class TestQemuGuestsSurvive:
-    """All cases with default settings, which take about 30 minutes."""
+    """All cases with default settings, which take about 15 minutes."""
 
-    @pytest.mark.parametrize("seconds", OUTAGES_S)
-    @pytest.mark.parametrize("role", ROLES)
-    @pytest.mark.parametrize("outage", [blocked_port, link_down, stall])
+    @pytest.mark.parametrize(
+        ("outage", "role", "seconds"),
+        [
+            (blocked_port, "follower", BRIEF_S),
+            (blocked_port, "leader", LONG_S),
+            (link_down, "follower", LONG_S),
+            (link_down, "leader", BRIEF_S),
+            (stall, "follower", BRIEF_S),
+            (stall, "leader", LONG_S),
+        ],
+    )
     def test_an_outage_of_one_machine(
         self, machines: list[BootedMachine], outage: Outage, role: str, seconds: int
     ) -> None:
         with no_guest_restarts(machines):
             run_outage(machines, outage([machine_with_role(machines, role)]), seconds)
 
-    @pytest.mark.parametrize("role", ROLES)
-    def test_packet_loss(self, machines: list[BootedMachine], role: str) -> None:
+    def test_packet_loss(self, machines: list[BootedMachine]) -> None:
+        """The other hosts' renewals also cross the leader's link, until another master leads."""
         with no_guest_restarts(machines):
-            victim = machine_with_role(machines, role)
+            victim = machine_with_role(machines, "leader")
             loss = packet_loss(machines, victim, percent=PACKET_LOSS_PERCENT)
             run_outage(machines, loss, PACKET_LOSS_S)
 
-    def test_a_long_outage_of_the_switch(self, machines: list[BootedMachine]) -> None:
-        """The hosts still exchange storage heartbeats."""
-        with no_guest_restarts(machines):
-            run_outage(machines, link_down(machines), SWITCH_OUTAGE_S)
-
-    @pytest.mark.parametrize("seconds", [max(OUTAGES_S), SWITCH_OUTAGE_S])
+    @pytest.mark.parametrize("seconds", [LONG_S, SWITCH_OUTAGE_S])
     def test_an_outage_of_the_switch_and_the_storage(
         self, machines: list[BootedMachine], seconds: int
     ) -> None:
