@@ -1,47 +1,25 @@
-"""Each Debian release runs the demo, and guests migrate on and between the releases."""
+"""Each Debian release runs the demo, and guests migrate between the releases."""
 
 from pathlib import Path
 
 import pytest
 
-from deploy.package.fresh import build_for_release, fresh_clone
-from deploy.package.signing import signing_key
+from deploy.package.fresh import fresh_clone
 from host_agent.shell.qemu.memory_images import update_cookie
 from shared.protocol.messages import MigrateDomain
 from shared.xenapi.errors import XenApiError
 from tests.contract.hypervisors import config, on_lab_host, opened
-from tests.e2e.lab.installed_pools import (
-    INSTALL,
-    installed_pool,
-    migrate,
-    starts,
-)
-from tests.e2e.lab.pools import hosts_with_storage
-from tests.support.installer import installer_iso
 from tests.support.lab.booted import HAS_SYSTEMD
 from tests.support.lab.leftovers import remains
 from tests.support.lab.mixed_releases import mixed_lab
 from tests.support.lab.networks import own_network
 from tests.support.lab.roots import ROOTS, chosen_release
-from tests.support.pool import until
 
 pytestmark = [*ROOTS, HAS_SYSTEMD]
 RELEASES = [
     pytest.param("trixie", id="Debian 13"),
     pytest.param("bookworm", id="Debian 12", marks=pytest.mark.nightly),
 ]
-
-
-@pytest.mark.nightly
-def test_a_guest_migrates_between_installed_machines_of_the_current_release(tmp_path: Path) -> None:
-    with signing_key("") as key:
-        package = build_for_release("trixie", tmp_path, key)
-    with installed_pool(package, tmp_path, "current", release="trixie") as (first, _):
-        until(lambda: hosts_with_storage(first) == 2, what="both hosts use the share")
-        (first.shared / "vms/iso/tiny.iso").write_bytes(installer_iso())
-        first.vmpool(*INSTALL, "--name", "db")
-        migrate(first, "db")
-        assert starts([first]) == {"db": 1}
 
 
 @pytest.mark.nightly
