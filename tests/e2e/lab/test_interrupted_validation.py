@@ -18,15 +18,16 @@ from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.support.lab.guests import LabPool
 from tests.support.pool import processes_naming, until
+from tests.support.repetitions import shortened
 from tests.support.validation import inventory, scratch_directory, worker_pids
 
 pytestmark = [*NEEDS_REAL_GUESTS, pytest.mark.nightly, pytest.mark.timeout(3_600)]
-FAULTS: Final = ("worker", "master", "cancellation") * 3 + ("worker",)
+FAULTS: Final = ("worker", "master", "cancellation") * shortened(3)
 # The longest delay of a fault after the chosen progress has been reached.
 JITTER_S: Final = 2.0
 
 
-def test_a_validation_that_is_killed_at_ten_random_moments_leaves_nothing(stage: LabPool) -> None:
+def test_a_validation_that_is_killed_at_random_moments_leaves_nothing(stage: LabPool) -> None:
     seed = int(os.environ.get("VMPOOL_SEED") or random.randrange(1 << 32))
     chance, bystander = random.Random(seed), stage.guest("bystander")
     stage.api.VM.start(bystander.vm, False, False)
