@@ -37,8 +37,9 @@ def operation_parts() -> list[str]:
         "Each test compares the content of every disk, snapshot and TPM, and then starts the VM "
         "and each of its snapshots. CI runs a sample on simulated hosts. The "
         "[slow tests](../development/releases.md#run-the-release-check) run each kind of VM, power "
-        "state and operation there, with the types of storage in turn. They run "
-        "each pair of values with real QEMU on local and shared directories, except for USB devices.",
+        "state and operation there, with the types of storage in turn. With real QEMU on local "
+        "and shared directories, they run each operation in each power state, and each kind of VM "
+        "except those with USB devices.",
     ]
 
 

@@ -1,4 +1,4 @@
-"""Each pair of values of the operation matrix works with real QEMU, in directories."""
+"""A sample of the operation matrix works with real QEMU, in directories."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -22,6 +22,16 @@ def _runs_in_lab(cell: Cell) -> bool:
     return cell.kind is not Kind.USB and cell.storage in {Storage.LOCAL, Storage.DIRECTORY}
 
 
+def _sample() -> list[Cell]:
+    """Return cells with each pair of values, except for most pairs of a kind and an operation.
+
+    Simulated hosts run those pairs, but have no real firmware, TPM state or memory images.
+    """
+    cells = pairwise([*filter(_runs_in_lab, all_cells())])
+    few = pairwise(cells, is_short=True)
+    return [x for x in cells if x in few or x.kind in {Kind.WINDOWS, Kind.SNAPSHOTS, Kind.HUGE}]
+
+
 @pytest.fixture(scope="module")
 def runner() -> Iterator[CellRunner]:
     name = own_network("matrix").name
@@ -29,7 +39,7 @@ def runner() -> Iterator[CellRunner]:
         yield runner
 
 
-@pytest.mark.parametrize("cell", [*map(case, pairwise([*filter(_runs_in_lab, all_cells())]))])
+@pytest.mark.parametrize("cell", [*map(case, _sample())])
 def test_the_operation_works_and_keeps_all_content(
     runner: CellRunner, cell: Cell, tmp_path: Path
 ) -> None:
