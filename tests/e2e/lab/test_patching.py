@@ -69,14 +69,19 @@ def leader_name(pool: PatchedPool) -> str:
     return next(str(name) for name, master in masters.items() if master["state"] == "leader")
 
 
-def test_no_guest_on_shared_storage_restarts(pool: PatchedPool) -> None:
-    versions, leader = publish_three_updates(pool), leader_name(pool)
-    pool.repository.publish(LIBRARY, "3", suite=SECURITY, postinst=DISTURB_FIRST_MACHINE)
-    assert f"{LIBRARY} 1 -> 3 (security)" in pool.start_run()
-    assert pool.await_run() == ""
-    assert_patched(pool, versions | {LIBRARY: "3"})
-    assert (pool.machines[0].shared / "disturbed/ended").exists()
-    assert pool.reboots[-1] == leader
+def test_no_guest_on_shared_storage_restarts_and_a_tiebreaker_is_patched_too(
+    package: Path, tmp_path: Path
+) -> None:
+    """Standbys are patched in the order of their names, so the disturbed machine is a host."""
+    with patched_pool(tmp_path, package, "--shared", SHARE, has_tiebreaker=True) as pool:
+        protect(pool)
+        versions, leader = publish_three_updates(pool), leader_name(pool)
+        pool.repository.publish(LIBRARY, "3", suite=SECURITY, postinst=DISTURB_FIRST_MACHINE)
+        assert f"{LIBRARY} 1 -> 3 (security)" in pool.start_run()
+        assert pool.await_run() == ""
+        assert_patched(pool, versions | {LIBRARY: "3"})
+        assert (pool.machines[0].shared / "disturbed/ended").exists()
+        assert pool.reboots[-1] == leader
 
 
 def test_the_run_continues_if_the_leader_is_killed_at_each_step(pool: PatchedPool) -> None:
@@ -98,13 +103,14 @@ def test_the_run_continues_if_the_leader_is_killed_at_each_step(pool: PatchedPoo
 def test_guests_on_local_storage_are_suspended_only_on_request(
     package: Path, tmp_path: Path
 ) -> None:
-    with patched_pool(tmp_path, package) as pool:
+    """The only master also resumes the run after its own reboot, as a single machine does."""
+    with patched_pool(tmp_path, package, "--masters", "1", count=2) as pool:
         versions, first = publish_three_updates(pool), pool.machines[0]
         first.command("sh", "-c", REQUEST_REBOOT)
         refused = first.run("pool", "patch", "--yes")
         assert refused.returncode
         assert "--guests suspend suspends them" in refused.stdout
-        assert pool.versions(LIBRARY) == ["1"] * 3
+        assert pool.versions(LIBRARY) == ["1", "1"]
         pool.start_run("--guests", "suspend")
         assert pool.await_run() == ""
         assert_patched(pool, versions)
@@ -154,20 +160,3 @@ def test_two_machines_with_one_master_are_patched_with_and_without_reboots(
         pool.start_run()
         assert pool.await_run() == ""
         assert_patched(pool, {LIBRARY: "2", BOOT_PART: "2"})
-
-
-def test_a_tiebreaker_is_patched_and_rebooted_too(package: Path, tmp_path: Path) -> None:
-    with patched_pool(tmp_path, package, "--shared", SHARE, has_tiebreaker=True) as pool:
-        protect(pool)
-        versions = publish_three_updates(pool)
-        pool.start_run()
-        assert pool.await_run() == ""
-        assert_patched(pool, versions)
-
-
-def test_a_single_machine_patches_and_reboots_itself(package: Path, tmp_path: Path) -> None:
-    with patched_pool(tmp_path, package, count=1) as pool:
-        versions = publish_three_updates(pool)
-        pool.start_run("--guests", "suspend")
-        assert pool.await_run() == ""
-        assert_patched(pool, versions)
