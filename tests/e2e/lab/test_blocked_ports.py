@@ -1,4 +1,4 @@
-"""The port matrix: a firewall blocks each port of each machine, in each direction."""
+"""The port matrix: a firewall blocks each port in each direction, and on each machine."""
 
 import re
 import time
@@ -16,9 +16,17 @@ from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.pool import until
 
 pytestmark = [*BOOTED, pytest.mark.timeout(3_600)]
+ROUTE_PORT: Final = "6222"
 # The ports of deploy.md that a running guest may depend on. No lease needs the last three.
-PORTS: Final = ("6222", "4222", "7463, 443, 7464")
+PORTS: Final = (ROUTE_PORT, "4222", "7463, 443, 7464")
 DIRECTIONS: Final = (("input",), ("output",), ("input", "output"))
+# The effect of a lost route depends on who has opened it, so that port has all combinations. The
+# other ports have each direction and each machine once.
+CELLS: Final = [
+    (PORTS[port], DIRECTIONS[direction], machine)
+    for port, direction, machine in product(range(3), repeat=3)
+    if PORTS[port] == ROUTE_PORT or machine == (port + direction) % 3
+]
 # Longer than a master waits for the log store, before it changes its server.
 STABLE_S: Final = 13.0
 
@@ -54,7 +62,8 @@ def test_no_blocked_port_stops_a_guest(package: Path, tmp_path: Path) -> None:
     with pool_with_guests(tmp_path, "ports", installs(package)) as machines:
         machines[0].vmpool("ha", "enable", "--tolerate=1", f"--timeout={TIMEOUT_S_MIN}")
         guests = [x.pids("guest=") for x in machines]
-        for ports, hooks, machine in product(PORTS, DIRECTIONS, machines):
+        for ports, hooks, index in CELLS:
+            machine = machines[index]
             cell = f"{ports} of {machine.name}, {' and '.join(hooks)}"
             machine.in_network("nft", "-f-", stdin=firewall(ports, hooks)).check_returncode()
             wait_for_stable_leases(machines)

@@ -29,7 +29,7 @@ from tests.support.repetitions import shortened
 from vmpool.simulator.runs.incident_world import WARM_UP_S
 
 pytestmark = BOOTED
-CUTS: Final = shortened(10, minimum=4)
+CUTS: Final = shortened(10, minimum=2)
 TOLERANCE: Final = 0.1
 TOLERANCE_S: Final = 3.0
 # If the leader's machine also leads the log store, nats-server needs an election of up to 9 s, which

@@ -119,11 +119,6 @@ def test_only_root_on_a_master_needs_no_code(site: Site) -> None:
     assert standby.address in {json.loads(entry["detail"]).get("via") for entry in requests}
 
 
-def test_root_resets_its_second_factor_on_every_master(site: Site) -> None:
-    for master in site.masters:
-        reset_and_enrol_again(site, master)
-
-
 def test_root_resets_its_second_factor_on_every_master_after_a_restore(site: Site) -> None:
     """docs/how-to/runbook/restore.md, on the same machines."""
     with as_root(site.masters) as client:

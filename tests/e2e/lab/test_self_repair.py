@@ -93,10 +93,15 @@ FAULTS: Final[dict[str, Callable[[Machine], AbstractContextManager[None]]]] = {
     "clock jumps ahead": partial(clock_jump, DAY_S),
     "clock jumps back": partial(clock_jump, -DAY_S),
 }
+# The leader's machine also has an agent and a nats-server. Only a one-way link has another effect on
+# a standby, which may then try to take over from a healthy leader.
+CASES: Final = [
+    *((fault, "leader") for fault in FAULTS),
+    *((fault, "elsewhere") for fault in ("hears nobody", "is not heard")),
+]
 
 
-@pytest.mark.parametrize("place", ["leader", "elsewhere"])
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(("fault", "place"), CASES)
 def test_no_change_is_lost_and_the_pool_recovers_within_a_minute(
     machines: list[Machine], fault: str, place: str, record_property: Callable[[str, int], None]
 ) -> None:
