@@ -24,10 +24,13 @@ from vmpool.importing.options import ConversionOptions
 
 pytestmark = [pytest.mark.nats, conversions.needs_virt_v2v]
 IN_CI = ("client", "second upload")
+# These steps make the same call as their second ones, with less to clean up.
+ONLY_FOR_CLIENT = ("first clone", "first upload")
 CASES = [
     pytest.param(victim, step, marks=() if (victim, step) == IN_CI else pytest.mark.nightly)
     for victim in ("client", "host1", "leader", "sigterm")
     for step in STEPS
+    if victim == "client" or step not in ONLY_FOR_CLIENT
 ]
 
 

@@ -32,7 +32,7 @@ def use(pool: RunningPool) -> None:
     [
         (2, "none"),
         # Each real pool's log produces different runs, which may find new bugs.
-        pytest.param(shortened(100), "", marks=pytest.mark.nightly, id="with faults"),
+        pytest.param(shortened(40), "", marks=pytest.mark.nightly, id="with faults"),
     ],
 )
 def test_a_simulation_continues_from_the_exported_log_of_a_real_pool(

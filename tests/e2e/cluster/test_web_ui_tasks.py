@@ -1,7 +1,8 @@
 """Web UI tasks, by mouse and by keyboard alone, while the leader dies midway.
 
-The test continues its task without waiting for the next leader. In browsers other than Chromium,
-the leader dies in only two tasks, because all others reconnect in the same way.
+The test continues its task without waiting for the next leader. The leader dies in only three
+tasks, because all others reconnect in the same way. tests/e2e/lab/test_web_ui_tasks.py kills it in
+each task that installed machines can run.
 """
 
 from collections.abc import Callable
@@ -30,6 +31,7 @@ from tests.support.page_tasks import (
     finish,
     losing_leader,
     open_console,
+    shut_down_vm,
     start_vm,
 )
 from tests.support.pool import until
@@ -59,7 +61,7 @@ def test_a_task_completes_although_the_leader_dies_during_it(
         hosts = tuple(cluster.host_uuids)
         steps = task(UiSession(page, hand_of(page), cluster.call_with_retry, vm, tmp_path, hosts))
         next(steps)
-        if BROWSER == CHROMIUM or task in {start_vm, open_console}:
+        if task in {start_vm, shut_down_vm, open_console}:
             with losing_leader(page):
                 cluster.parts[cluster.wait_for_leader()].kill()
         is_done = finish(steps)
