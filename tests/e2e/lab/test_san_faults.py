@@ -33,7 +33,9 @@ pytestmark = [
     pytest.mark.timeout(3600),
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
-ROUNDS: Final = shortened(30, minimum=8)  # each fault and each activity twice
+# These rounds have each fault, and the loss of a host during each activity.
+FIRST_ROUNDS: Final = (0, 1, 2, 3, 6)
+ROUNDS: Final = shortened(16, minimum=len(FIRST_ROUNDS))
 HA_TIMEOUT_S: Final = 30
 PATH_OUTAGE_S: Final = (20.0, 180.0)
 _ATTEMPTS_MAX: Final = 8
@@ -268,9 +270,10 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
 
 
 def rounds() -> list[tuple[int, Fault, Activity]]:
-    """Return the rounds. Consecutive ones differ in fault and activity, and 16 have each pair."""
+    """Return the rounds. All 16 have each pair of a fault and an activity."""
     faults, activities = list(Fault), list(Activity)
-    return [(n, faults[n % 4], activities[(n + n // 4) % 4]) for n in range(ROUNDS)]
+    numbers = sorted(range(16), key=lambda n: n not in FIRST_ROUNDS)[:ROUNDS]
+    return [(n, faults[n % 4], activities[(n + n // 4) % 4]) for n in numbers]
 
 
 @pytest.mark.nightly
