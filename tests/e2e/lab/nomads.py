@@ -114,9 +114,12 @@ class Nomad:
         self.start_and_take_snapshots()
         self.move_to(second, third)
         self.make_offline_moves(first, second)
+        self.become_template()
+        self.move_to(second, first)
+        self.copy_to(second.sr)
 
     def make_offline_moves(self, first: Place, second: Place) -> None:
-        """Make the moves of a suspended VM, a halted VM and a template, and delete the VM.
+        """Make the moves of a suspended and of a halted VM, and revert to its snapshots.
 
         The guest must have its snapshots, and run in a further SR of the second host.
         """
@@ -127,9 +130,6 @@ class Nomad:
         self.api.VM.hard_shutdown(self.vm)
         self.move_to(second, third)
         self.revert_to_each_snapshot()
-        self.become_template()
-        self.move_to(second, first)
-        self.copy_to(second.sr)
 
     def start(self) -> None:
         """Start the guest for the first time."""

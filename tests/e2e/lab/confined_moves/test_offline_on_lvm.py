@@ -13,3 +13,4 @@ def test_offline_moves_on_local_and_shared_lvm(
     with confined_nomad(pool, site, lun) as nomad:
         nomad.start_and_take_snapshots()
         nomad.make_offline_moves(*volume_groups)
+        nomad.delete(nomad.vm)
