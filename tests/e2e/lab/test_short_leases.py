@@ -33,7 +33,7 @@ pytestmark = [
 LOAD = 10 * (os.cpu_count() or 2)
 BUSY_S = 60.0
 CHANGES = shortened(100)
-RESTARTS = 10
+RESTARTS = 2 * shortened(5, minimum=2)  # with and without load, and with and without a freeze
 
 
 def test_guests_survive_a_sudden_load_and_many_leader_changes(
