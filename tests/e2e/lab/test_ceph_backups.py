@@ -157,6 +157,11 @@ FATES: Final[tuple[Callable[[Subject], None], ...]] = (
     *(Subject.nothing, Subject.nothing, Subject.migrate, Subject.kill_agent, Subject.revert),
     *(Subject.discard, Subject.resize, Subject.move_live, Subject.move, Subject.nothing),
 )
+# The fates that change what a target receives: a delta, holes, another size and another format.
+TARGET_FATES: Final[tuple[Callable[[Subject], None], ...]] = (
+    *(Subject.nothing, Subject.nothing, Subject.revert),
+    *(Subject.discard, Subject.resize, Subject.move_live),
+)
 
 
 def copy_after_each(
@@ -248,7 +253,7 @@ def test_ten_backups_in_a_directory_are_equal_to_the_byte(site: Site, tmp_path: 
 
 
 @pytest.mark.skipif(shutil.which("restic") is None, reason="there is no restic")
-def test_ten_backups_on_s3_are_equal_to_the_byte(
+def test_backups_on_s3_are_equal_to_the_byte(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RESTIC_PASSWORD", "secret")
@@ -258,12 +263,12 @@ def test_ten_backups_on_s3_are_equal_to_the_byte(
     bucket.initialize()
     writer = partial(bucket.create_writer, site.client, QUIET)
 
-    expected = copy_after_each(Subject(site, tmp_path), writer)
+    expected = copy_after_each(Subject(site, tmp_path), writer, fates=TARGET_FATES)
 
     assert [restored(site, bucket, x) for x in bucket.backups()] == expected
 
 
-def test_ten_replicas_at_another_site_are_equal_to_the_byte(
+def test_replicas_at_another_site_are_equal_to_the_byte(
     site: Site, embedded_pool: RunningPool, tmp_path: Path
 ) -> None:
     subject = Subject(site, tmp_path)
@@ -272,7 +277,7 @@ def test_ten_replicas_at_another_site_are_equal_to_the_byte(
         replicas = retained_replicas(attic)
         writer = partial(SiteReplicator, site.client, attic, QUIET, subject.vm, "home", "attic")
 
-        expected = copy_after_each(subject, writer)
+        expected = copy_after_each(subject, writer, fates=TARGET_FATES)
 
         assert expected == [
             [digest(get(embedded_pool, vdi=x)[1]) for x in disks_of(attic, replica)]
