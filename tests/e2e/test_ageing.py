@@ -51,18 +51,19 @@ class Fault(Enum):
     CLOCK_JUMP = auto()
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(3_600)
-def test_a_week_with_each_kind_of_fault() -> None:
-    nights = (None, None, Fault.DAMAGED_BACKUP, Fault.FULL_STORAGE, Fault.KILLED_PROCESS)
-    age_pool((*nights, Fault.CLOCK_JUMP, None), seed=1)
+# The long run begins with these nights, so that it has each kind of fault with any seed.
+FIRST_WEEK: Final = (
+    *(None, None, Fault.DAMAGED_BACKUP, Fault.FULL_STORAGE),
+    *(Fault.KILLED_PROCESS, Fault.CLOCK_JUMP, None),
+)
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(6 * 3_600)
 def test_400_days_with_random_faults() -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
-    age_pool(_random_nights(Random(seed), LONG_RUN_DAYS), seed=seed)
+    later = _random_nights(Random(seed), LONG_RUN_DAYS - len(FIRST_WEEK))
+    age_pool((*FIRST_WEEK, *later), seed=seed)
 
 
 @pytest.mark.nightly
