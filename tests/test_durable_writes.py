@@ -38,7 +38,7 @@ EXEMPT: Final = {
     ),
     "writes files that are not needed after a reboot": (
         f"{AGENT}incoming_migration/foreign.py",
-        f"{AGENT}lease/watchdog.py",
+        f"{AGENT}lease/watchdog_state.py",
         f"{AGENT}libvirt/apparmor.py",
         f"{AGENT}libvirt/settings.py",
         f"{AGENT}luns/iscsi.py",

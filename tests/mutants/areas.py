@@ -108,10 +108,13 @@ GROUPS: Final = (
     Group(
         area="self-fencing",
         sources=_modules(
-            "host_agent/shell/lease", "watchdog watchdog_guests watchdog_device watchdog_workers"
+            "host_agent/shell/lease",
+            "watchdog watchdog_guests watchdog_device watchdog_state watchdog_workers",
         ),
         tests=(
-            *_tests(f"{_AGENT_SHELL}/lease", "watchdog watchdog_guests watchdog_workers"),
+            *_tests(
+                f"{_AGENT_SHELL}/lease", "watchdog watchdog_guests watchdog_state watchdog_workers"
+            ),
             *_tests(f"{_AGENT_SHELL}/lease", "hardware_watchdog kernel_watchdog watchdog_takeover"),
             *_tests(_AGENT, "watchdog watchdog_faults"),
         ),

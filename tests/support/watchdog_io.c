@@ -140,6 +140,10 @@ int rename(const char *from, const char *to) {
     return fails("rename", from) ? -1 : REAL(rename)(from, to);
 }
 
+int renameat2(int from_fd, const char *from, int to_fd, const char *to, unsigned flags) {
+    return fails("rename", from) ? -1 : REAL(renameat2)(from_fd, from, to_fd, to, flags);
+}
+
 int stat64(const char *path, struct stat64 *result) {
     return fails("stat", path) ? -1 : REAL(stat64)(path, result);
 }

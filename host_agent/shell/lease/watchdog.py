@@ -74,6 +74,7 @@ if __name__ == "__main__":
 
 from host_agent.shell.lease.watchdog_device import DeviceFeeder, KernelDevice
 from host_agent.shell.lease.watchdog_guests import LIBC, Guest, GuestTracker, Process
+from host_agent.shell.lease.watchdog_state import replace_state
 from host_agent.shell.lease.watchdog_workers import Log, Worker
 
 # After a stall of the whole machine, guests run during the rest of the current wait, so waits are
@@ -461,11 +462,9 @@ class Watchdog:
         if fields == self.saved_fields:
             return
         state = {"pid": os.getpid(), "boot": BOOT_ID.read_bytes().decode(), "order": fields}
-        draft = self.state_file.with_suffix(".new")
         # A deleted directory contains no outdated state either.
         with contextlib.suppress(FileNotFoundError):
-            draft.write_bytes(json.dumps(state).encode())
-            draft.rename(self.state_file)
+            replace_state(self.state_file, json.dumps(state).encode())
         self.saved_fields = fields
 
     def run_command(self) -> None:

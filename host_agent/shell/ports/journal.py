@@ -2,8 +2,8 @@
 
 The journal holds the state that must survive a restart of the agent (I14). A change is applied to
 the in-memory state immediately, and is durable when `write` returns. Changes become durable in
-order, and writers that arrive during a flush share the next one (group commit). On a full or
-read-only disk, a write waits, as it would on a very slow disk. The lease needs no write, so the
+order, and writers that arrive during a flush share the next one (group commit). If the disk
+refuses a write, the write waits, as it would on a very slow disk. The lease needs no write, so the
 guests keep running (docs/design/placement.md#the-system-disk), and the pool learns the cause as a
 host condition. If a write fails otherwise, the agent exits, because its state would be ahead of the
 journal.
@@ -13,6 +13,9 @@ a power failure, which stops the guests anyway, can lose the latest changes. Two
 synced to disk: the record of an agent's start, because report sequence numbers continue from it
 (`journal_state.EPOCH_REPORTS`), and promises to peers, because the peers' guests keep running.
 
+A full disk normally refuses no write, because the journal's files own spare blocks, which no other
+program can take. The journal is compacted before it has used them up, and then uses them again.
+
 An existing journal is opened without a free block or inode, and the record of the start can wait
 for space like any other change. The next agent may then get the same epoch. That is safe because
 nothing that the epoch makes unique is used before `is_start_durable`: reports and promises wait for
@@ -20,8 +23,12 @@ their own later changes, no SR request is sent, and storage heartbeats get anoth
 commands wait too. A command that an earlier agent has begun is resumed, and its outcome waits.
 """
 
+import os
+import shutil
 import sqlite3
 import uuid
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -47,6 +54,11 @@ FIRST_SCHEMA_VERSION: Final = 3
 ROWS_PER_INSERT_MAX: Final = 100
 _INSERT: Final = "INSERT INTO changes (data) VALUES"
 FULL_DISK_RETRY_DELAY_S: Final = 0.5
+# The free pages that a compaction leaves in the database, unless the state is larger.
+RESERVE_BYTES_MIN: Final = 1 << 20
+# Rows can leave half of each page empty, and the last write before a compaction needs space too.
+RESERVE_DIVISOR: Final = 3
+_WAL_FRAME_HEADER_BYTES: Final = 24
 # The disk has refused the write, so the transaction is not stored and can be repeated.
 _REFUSED_WRITE_CODES: Final = (
     sqlite3.SQLITE_FULL,
@@ -177,16 +189,44 @@ async def _load_state(connection: Database, state: JournalState) -> tuple[Journa
     return state, count
 
 
+def _reserve_space(write_ahead_log: Path, connection: sqlite3.Connection) -> int:
+    """Allocate spare blocks in both files if the disk has space, and return the spare bytes."""
+
+    def pragma(name: str) -> int:
+        return int(connection.execute(f"PRAGMA {name}").fetchall()[0][0])
+
+    page_bytes, free_pages = pragma("page_size"), pragma("freelist_count")
+    used_pages = pragma("page_count") - free_pages
+    spare_pages = max(used_pages, RESERVE_BYTES_MIN // page_bytes)
+    # The log starts over after a checkpoint. A compaction erases all rows, and writes new ones.
+    frames = pragma("wal_autocheckpoint") + 2 * (used_pages + spare_pages)
+    log_bytes = frames * (page_bytes + _WAL_FRAME_HEADER_BYTES)
+    with suppress(OSError, sqlite3.OperationalError):
+        # Pages that fit only into the log would prevent all further checkpoints.
+        if shutil.disk_usage(write_ahead_log).free > log_bytes + spare_pages * page_bytes:
+            with write_ahead_log.open("r+b") as file:
+                os.posix_fallocate(file.fileno(), 0, log_bytes)
+            if free_pages < spare_pages:
+                # A checkpoint would cut off blocks at the database's end, but keeps free pages.
+                with connection:
+                    connection.execute("BEGIN")
+                    row = connection.execute(f"{_INSERT} (zeroblob(?))", [spare_pages * page_bytes])
+                    connection.execute("DELETE FROM changes WHERE id = ?", [row.lastrowid])
+            pragma("wal_checkpoint")
+            free_pages = pragma("freelist_count")
+    return min(free_pages, spare_pages) * page_bytes
+
+
 class SqliteJournal:
     """A journal in a SQLite file. Use `open_journal` to create one.
 
-    The file is compacted when it would hold more than `changes_max` changes. `flushes` counts the
-    transactions.
+    The file is compacted when it would hold more than `changes_max` changes, or outgrow its spare
+    blocks. `flushes` counts the transactions.
     """
 
     def __init__(
         self,
-        connection: aiosqlite.Connection,
+        connection: Database,
         state: JournalState,
         *,
         path: Path,
@@ -198,6 +238,9 @@ class SqliteJournal:
         self._state = state
         self._stored = stored
         self._changes_max = changes_max
+        # What can be appended until the next compaction. The first one, which reserves the spare
+        # blocks, follows the record of the start, so that it does not delay the first lease.
+        self._appendable_bytes = 0
         self._pending: list[bytes] = []
         self._applied = 0
         self._flushed = 0
@@ -219,7 +262,7 @@ class SqliteJournal:
     async def write(self, *changes: JournalChange) -> None:
         """Apply changes, and return when they and all earlier changes are durable.
 
-        On a full or read-only disk, the call waits until the disk accepts the write.
+        If the disk refuses the write, the call waits until the disk accepts it.
         """
         self.write_behind(*changes)
         while not await self.try_flush():  # noqa: ASYNC110 - nothing announces free space
@@ -275,7 +318,7 @@ class SqliteJournal:
     async def _flush(self) -> None:
         rows, self._pending = self._pending, []
         try:
-            await self._flush_rows(rows)
+            is_compacted = await self._flush_rows(rows)
         except aiosqlite.Error:
             # The disk may be full. Requeue the rows, because no later change may be stored without
             # them.
@@ -286,10 +329,17 @@ class SqliteJournal:
         self._is_disk_full = False
         if self.flushes == 1:  # Only the first transaction has the start, which must be synced.
             await self._connection.execute("PRAGMA synchronous = NORMAL")
+        if is_compacted:
+            spare_bytes = await self._connection.run(partial(_reserve_space, self._write_ahead_log))
+            self._appendable_bytes = spare_bytes // RESERVE_DIVISOR
 
-    async def _flush_rows(self, rows: list[bytes]) -> None:
+    async def _flush_rows(self, rows: list[bytes]) -> bool:
+        """Append the rows, or replace all rows with the state. Return True in the second case."""
         applied, sequence = self._applied, self._state.last_sequence
-        if self._stored + len(rows) > self._changes_max:
+        size = sum(map(len, rows))
+        is_outgrown = self.flushes > 0 and size > self._appendable_bytes
+        is_compacting = is_outgrown or self._stored + len(rows) > self._changes_max
+        if is_compacting:
             rows = [encode(change) for change in self._state.changes()]
             # If the state alone exceeds the limit, double the limit.
             self._changes_max = max(self._changes_max, 2 * len(rows))
@@ -303,8 +353,10 @@ class SqliteJournal:
             await self._insert_in_transaction([], rows)
         self.flushes += 1
         self._stored += len(rows)
+        self._appendable_bytes -= size
         self._flushed = applied
         self._durable_sequence = sequence
+        return is_compacting
 
     async def _insert_in_transaction(self, preamble: list[str], rows: list[bytes]) -> None:
         for statement in ("BEGIN", *preamble):

@@ -221,25 +221,27 @@ def protected_guest_on_full_host(
         api.VM.hard_shutdown(guest.vm)
 
 
-def test_a_host_with_a_full_disk_keeps_its_lease_and_its_guests(
+def test_a_host_with_a_full_disk_keeps_its_guests_and_reports_their_failure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with protected_guest_on_full_host(monkeypatch) as (stage, guest):
         api, agent = stage.api, stage.pool.pids["host1"]
-        new = stage.guest("new")
-        task = api.Async.VM.start_on(new.vm, stage.hosts["host1"], False, False)
 
         wait_for_ticks(guest, OUTAGE_TICKS)
 
         until(lambda: "HOST_DEGRADED" in active_alerts(api), what="alert", timeout_s=60)
-        # The pool cancels a start that a healthy host could take over
-        # (docs/design/host-health.md#a-hung-libvirtd).
-        until(lambda: api.task.get_status(task) != "pending", what="the start is cancelled")
-        assert api.task.get_status(task) == "cancelling", "the host responded without its journal"
-        assert qemus_of(new) == [], "a command ran without a journal entry"
         assert api.event.get_log({"type": "HostDeclaredDead"}) == []
         assert stage.pool.pids["host1"] == agent
         assert guest.ticks() == sorted(guest.ticks()), "the guest was restarted"
+
+        (old,) = qemus_of(guest)
+        os.kill(old, signal.SIGKILL)
+
+        def has_restarted() -> bool:
+            is_running = api.VM.get_power_state(guest.vm) == "Running"
+            return bool(is_running and api.VM.get_resident_on(guest.vm) == stage.hosts["host2"])
+
+        until(has_restarted, what="the guest restarts on the other host")
 
 
 def stall_watchdog(stage: LabPool) -> None:

@@ -1,22 +1,33 @@
-"""An agent with running guests starts on a full system disk, and keeps its lease."""
+"""An agent keeps its lease and its guests on a full system disk, and reports their state."""
 
 import os
 import signal
+import sqlite3
 import subprocess
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
 
+import anyio
 import pytest
 
 from host_agent.core.control.journal_state import EPOCH_REPORTS, ValueStored
+from host_agent.shell.lease.watchdog_pipe import PipeWatchdog, Targets
+from host_agent.shell.lease.watchdog_takeover import find_watchdogs, saved_order
 from host_agent.shell.ports.journal import is_start_durable, open_journal
-from shared.protocol.messages import CommandSucceeded, DestroyDomain
+from shared.protocol.messages import (
+    CommandSucceeded,
+    DestroyDomain,
+    DomainChanged,
+    HostInventory,
+    HostReport,
+)
 from tests.integration.agent.agent_process import Program, ended, leading
-from tests.integration.agent.watchdogs import eventually
+from tests.integration.agent.watchdogs import WAIT_S, eventually, is_alive, kill_watchdogs, sleeper
 from tests.support.agents import HOST, START, VM, FakeLeader, command
 
 # Runs the agent with all of Python's candidates for a temporary directory on the full disk.
@@ -32,7 +43,7 @@ reopen = partial(open_journal, commands_max=5, changes_max=1_000)
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The data directory of a `Program`, on a small file system of its own."""
     (directory := tmp_path / "agent").mkdir()
-    mount = ("mount", "-t", "tmpfs", "-o", "size=8m,nr_inodes=64", "vmpool-test", directory)
+    mount = ("mount", "-t", "tmpfs", "-o", "size=32m,nr_inodes=64", "vmpool-test", directory)
     if subprocess.run(mount, check=False, capture_output=True).returncode:
         pytest.skip("mounting a tmpfs is not permitted on this machine")
     monkeypatch.setenv("DISK", str(directory))
@@ -62,6 +73,19 @@ def full(disk: Path) -> Iterator[None]:
             file.unlink()
 
 
+def remove_reserve(journal: Path) -> None:
+    """Leave a closed journal without spare blocks, as on a file system that cannot reserve any."""
+    with closing(sqlite3.connect(journal)) as connection:
+        connection.execute("VACUUM")
+    journal.with_name(f"{journal.name}-wal").touch()
+
+
+def shows_stop(report: HostReport) -> bool:
+    if isinstance(report.body, HostInventory):
+        return report.epoch > 1 and all(x.domid < 0 for x in report.body.domains)
+    return isinstance(report.body, DomainChanged)
+
+
 async def is_renewing(leader: FakeLeader, process: subprocess.Popen[bytes]) -> bool:
     """Return whether an agent that has just been started reports a valid lease before it exits."""
     leader.requests.clear()
@@ -75,7 +99,7 @@ async def is_renewing(leader: FakeLeader, process: subprocess.Popen[bytes]) -> b
 
 @pytest.mark.nats
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
-async def test_restarts_keep_the_guests_and_the_lease_while_commands_wait(
+async def test_restarts_without_a_reserve_keep_the_guests_and_the_lease_while_commands_wait(
     tmp_path: Path, disk: Path, signum: signal.Signals
 ) -> None:
     async with leading(tmp_path / "nats") as (server, leader):
@@ -87,6 +111,7 @@ async def test_restarts_keep_the_guests_and_the_lease_while_commands_wait(
             await leader.outcome("start")
             process.send_signal(signum)
             await ended(process)
+            remove_reserve(disk / "journal.sqlite")
             with full(disk):
                 process = program.start(entry=ENTRY)
                 assert await is_renewing(leader, process), (tmp_path / "log").read_text()
@@ -106,7 +131,9 @@ async def test_restarts_keep_the_guests_and_the_lease_while_commands_wait(
 
 
 @pytest.mark.nats
-async def test_an_agent_without_guests_takes_no_lease(tmp_path: Path, disk: Path) -> None:
+async def test_an_agent_without_guests_or_a_reserve_takes_no_lease(
+    tmp_path: Path, disk: Path
+) -> None:
     """It could not report that its guests are gone, so its lease would prevent their restart."""
     await (await reopen(disk / "journal.sqlite")).close()
     async with leading(tmp_path / "nats") as (server, leader):
@@ -126,6 +153,7 @@ async def test_a_postponed_start_is_recorded_with_the_first_write(disk: Path) ->
     journal = await reopen(disk / "journal")
     await journal.write(ValueStored(name="lease", value="stored"))
     await journal.close()
+    remove_reserve(disk / "journal")
     with full(disk):
         journal = await reopen(disk / "journal", may_postpone_start=True)
         assert journal.state.lease_values == {"lease": "stored"}
@@ -144,3 +172,82 @@ async def test_a_new_journal_is_not_used_before_it_is_stored(disk: Path) -> None
     (disk / "journal").touch()
     with full(disk), pytest.raises(OSError, match="the journal"):
         await reopen(disk / "journal", may_postpone_start=True)
+
+
+@pytest.mark.nats
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_stopped_guest_is_reported(
+    tmp_path: Path, disk: Path, *, is_restarted: bool
+) -> None:
+    async with leading(tmp_path / "nats") as (server, leader):
+        leader.extra_s = 120.0
+        program = Program(tmp_path, server.url)
+        process = program.start(entry=ENTRY)
+        try:
+            await leader.send(HOST, START)
+            await leader.outcome("start")
+            with full(disk):
+                if is_restarted:
+                    process.terminate()
+                    await ended(process)
+                    process = program.start(entry=ENTRY)
+                    assert await is_renewing(leader, process)
+                program.fabric.guest_power_off(VM)
+                with anyio.fail_after(WAIT_S):
+                    while not any(map(shows_stop, await leader.reports())):  # noqa: ASYNC110 - the fake has no event
+                        await anyio.sleep(0.05)
+        finally:
+            program.end(process)
+
+
+@pytest.mark.parametrize("change_bytes", [2_050, 300_000])
+@pytest.mark.parametrize("state_bytes", [0, 3_000_000])
+async def test_the_journals_reserve_outlasts_any_number_of_writes_and_starts(
+    disk: Path, change_bytes: int, state_bytes: int
+) -> None:
+    """A start must be durable before the agent can request a key for a LUN."""
+    journal = await reopen(disk / "journal")
+    await journal.write(
+        *(ValueStored(name=str(x), value="x" * 999) for x in range(state_bytes // 999))
+    )
+    await journal.write(ValueStored(name="value", value=""))
+    await journal.close()
+    value = ""
+    with full(disk):
+        for _ in range(12):
+            journal = await reopen(disk / "journal", changes_max=50_000, may_postpone_start=True)
+            try:
+                assert is_start_durable(journal)
+                assert journal.state.lease_values["value"] == value
+                for _ in range(3_000_000 // change_bytes):
+                    value = os.urandom(change_bytes // 2).hex()
+                    journal.write_behind(ValueStored(name="value", value=value))
+                    await journal.flush()
+            finally:
+                await journal.close()
+
+
+async def test_an_agent_inherits_the_last_deadline_of_a_dead_watchdog(disk: Path) -> None:
+    with sleeper() as guest:
+        targets = Targets(pids=(guest.pid,))
+        agent = PipeWatchdog(disk, lambda _unbound: targets)
+
+        async def order(deadline: float) -> None:
+            await agent.set_deadline(deadline)
+            await eventually(lambda: (saved_order(disk) or {}).get("deadline") == deadline)
+
+        try:
+            await agent.start()
+            await order(deadline := time.monotonic() + 10 * WAIT_S)
+            with full(disk):
+                for spared in (500, 0, 10):  # The orders grow and shrink.
+                    targets = Targets(pids=(guest.pid,), spared=("x" * 80,) * spared)
+                    await order(deadline := deadline + 1)
+                    kill_watchdogs(disk)
+                    await agent.close()
+                    await eventually(lambda: not find_watchdogs(disk))
+                    assert await agent.start() == deadline
+                assert is_alive(guest)
+        finally:
+            await agent.close()
+            kill_watchdogs(disk)

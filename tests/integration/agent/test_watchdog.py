@@ -67,6 +67,12 @@ async def watchdog(
         kill_watchdogs(folder)
 
 
+def stall_disk(folder: Path) -> None:
+    """Replace the draft of the state file with a FIFO, which cannot be opened without a reader."""
+    os.mkfifo(folder / "fifo")
+    (folder / "fifo").replace(folder / "watchdog.new")
+
+
 async def test_guests_are_killed_only_when_the_deadline_is_no_longer_extended(
     tmp_path: Path,
 ) -> None:
@@ -75,8 +81,7 @@ async def test_guests_are_killed_only_when_the_deadline_is_no_longer_extended(
         async with watchdog(tmp_path, guest.pid) as guard:
             assert await guard.start() is None
             pid = watchdog_pid(tmp_path)
-            # Opening the FIFO blocks until it has a reader.
-            os.mkfifo(tmp_path / "watchdog.new")
+            stall_disk(tmp_path)
             # It would die of the first of them.
             async with frozen(pid):
                 for ahead_s in (0.5, WAIT_S):
@@ -96,7 +101,7 @@ async def test_orders_do_not_queue_up_while_the_disk_stalls(tmp_path: Path) -> N
         async with watchdog(tmp_path, guest.pid) as guard:
             await guard.start()
             first = watchdog_pid(tmp_path)
-            os.mkfifo(tmp_path / "watchdog.new")
+            stall_disk(tmp_path)
             for _ in range(round(2 * WAIT_S / WRITE_TIMEOUT_S)):
                 await guard.set_deadline(time.monotonic() + 3 * WAIT_S)
             await guard.set_deadline(time.monotonic())
