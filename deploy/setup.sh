@@ -67,7 +67,7 @@ readonly KERNELS=(linux-image-cloud-amd64 linux-image-kvm linux-image-virtual)
 # off-site backup copies are skipped without them. Do not add packages that start a service on the
 # developer's machine, such as haproxy.
 readonly TEST_PACKAGES=(
-    "chromium command -v chromium"
+    "chromium-headless-shell command -v chromium-headless-shell"
     "restic command -v restic"
     "fuse3 command -v fusermount3"
     "bindfs command -v bindfs"

@@ -9,9 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from playwright.sync_api import sync_playwright
-
 from bench.ui.pools import fill_with_typical, occupy_disks
+from tests.support.browser import running_browser
 from tests.support.cluster import PASSWORD, USER, running_cluster
 
 DIRECTORY: Final = Path(__file__).parent
@@ -43,11 +42,7 @@ def _fill_pool(xenapi: Any, directory: Path) -> None:
 
 @contextmanager
 def _open_web_ui(server: str, user: str, password: str) -> Iterator[Any]:
-    with sync_playwright() as running:
-        # As root, chromium runs only without its sandbox.
-        browser = running.chromium.launch(
-            executable_path="/usr/bin/chromium", args=["--no-sandbox"]
-        )
+    with running_browser() as browser:
         page = browser.new_page(
             viewport={"width": 1440, "height": 900}, color_scheme="light", ignore_https_errors=True
         )
@@ -57,7 +52,6 @@ def _open_web_ui(server: str, user: str, password: str) -> Iterator[Any]:
         page.get_by_role("button", name="Log in").click()
         page.get_by_role("region", name="Pool status").wait_for()
         yield page
-        browser.close()
 
 
 def _take_screenshots(page: Any) -> None:

@@ -1,18 +1,16 @@
 #!/usr/bin/env python3
-"""Runs Chromium without two sources of disturbance: network changes and its own address bar.
+"""Runs Chromium's headless shell so that network changes do not disturb it.
 
 Other tests create network interfaces all the time. On each change, Chromium aborts all connections
 that it is establishing, even local ones (ERR_NETWORK_CHANGED). A page whose script is affected
 stays blank. Without netlink sockets, Chromium assumes that the network is unchanged.
 
-Even in headless mode, each new browser context loads the address bar's popups in an additional
-renderer process. That takes one second of CPU time, several times as much as loading the web UI.
+The complete browser would need twice the CPU time, because it builds a window for each context.
 """
 
 import ctypes
 import errno
 import os
-import shutil
 import socket
 import struct
 import sys
@@ -23,9 +21,6 @@ from typing import Final
 ALLOW: Final = 0x7FFF0000
 FAIL_WITH: Final = 0x00050000
 IS_EQUAL: Final = 4
-
-DISABLE_FEATURES: Final = "--disable-features="
-POPUP_FEATURES: Final = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
 
 
 def refuse_netlink_sockets() -> None:
@@ -49,19 +44,7 @@ def refuse_netlink_sockets() -> None:
         raise OSError(-failure, "libseccomp")
 
 
-def without_popups(arguments: list[str]) -> list[str]:
-    """Return Chromium's arguments with the address bar's popups disabled.
-
-    Chromium uses only the last --disable-features option, so the new one repeats earlier values.
-    """
-    options = [each for each in arguments if each.startswith(DISABLE_FEATURES)]
-    features = [*(option.removeprefix(DISABLE_FEATURES) for option in options), POPUP_FEATURES]
-    return [*arguments, DISABLE_FEATURES + ",".join(features)]
-
-
 if __name__ == "__main__":
     with suppress(OSError):  # run Chromium anyway, without the filter
         refuse_netlink_sockets()
-    chromium = shutil.which("chromium")
-    assert chromium, "chromium is not installed"
-    os.execv(chromium, without_popups(sys.argv))
+    os.execvp("chromium-headless-shell", sys.argv)

@@ -286,7 +286,7 @@ def _listens(port: int) -> bool:
 DRIVERS: Final = {"firefox": running_firefox, "webkit": running_webkit}
 # The executables that each browser needs, with their Debian packages.
 EXECUTABLES: Final = {
-    CHROMIUM: {"chromium": "chromium"},
+    CHROMIUM: {"chromium-headless-shell": "chromium-headless-shell"},
     "firefox": {FIREFOX: FIREFOX},
     "webkit": {WEBKIT: "webkit2gtk-driver", "Xvfb": "xvfb"},
 }
