@@ -40,6 +40,11 @@ from tests.support.failure_logs import collect_logs, discard_released_logs  # no
 SHARED_POOL_DIRECTORIES: Final = ("tests/e2e", "tests/e2e/cluster", "tests/e2e/sdk")
 # These files form a group with a pool of its own. Otherwise their directory's worker finishes last.
 WEB_UI_TESTS: Final = "tests/e2e/test_web_ui"
+# These long files start their own pools, so they need not wait for their directory's worker either.
+OWN_POOL_FILES: Final = {
+    f"tests/e2e/test_{name}.py"
+    for name in ("conversions", "pool_backups", "private_files", "total_loss", "vmware_imports")
+}
 
 # pytest collects the tests on virtual servers only if they are named, as by `make test-servers`.
 collect_ignore = ["servers"]
@@ -237,7 +242,8 @@ def scheduling_scope(nodeid: str) -> str:
     if file.startswith(WEB_UI_TESTS):
         return WEB_UI_TESTS
     directory = file.rpartition("/")[0]
-    return directory if directory in SHARED_POOL_DIRECTORIES else file
+    is_shared = directory in SHARED_POOL_DIRECTORIES and file not in OWN_POOL_FILES
+    return directory if is_shared else file
 
 
 @pytest.hookimpl(optionalhook=True)
