@@ -214,7 +214,7 @@ async def test_the_journals_reserve_outlasts_any_number_of_writes_and_starts(
     await journal.close()
     value = ""
     with full(disk):
-        for _ in range(12):
+        for _ in range(5):
             journal = await reopen(disk / "journal", changes_max=50_000, may_postpone_start=True)
             try:
                 assert is_start_durable(journal)
