@@ -188,7 +188,7 @@ STEPS: Final = (
     Step(
         "lab-shared",
         "real hosts in namespaces",
-        minutes=100,
+        minutes=92,
         setup_minutes=5,
         minutes_max=90,
         paths=("tests/e2e/lab",),
@@ -197,7 +197,7 @@ STEPS: Final = (
         workers=3,
         environment=("VMPOOL_SEED={seed}",),
     ),
-    Step("lab-san", "real hosts with a SAN", minutes=100, minutes_max=90, paths=SAN),
+    Step("lab-san", "real hosts with a SAN", minutes=90, minutes_max=90, paths=SAN),
     Step("lab-overload", "tests that need both CPUs", minutes=30, paths=ALONE),
     *(
         Step(
@@ -233,7 +233,7 @@ STEPS: Final = (
         Step(
             f"installed-{number}",
             f"the package on Debian {number}",
-            minutes=46 if number == "12" else 110,
+            minutes=46 if number == "12" else 100,
             setup_minutes=5,
             minutes_max=90,
             paths=INSTALLED_ON_12 if number == "12" else ("tests",),
@@ -267,7 +267,7 @@ STEPS: Final = (
     Step(
         "storage",
         "ageing, and drivers under User Mode Linux",
-        minutes=60,
+        minutes=54,
         minutes_max=110,
         paths=STORAGE,
         workers=3,
