@@ -323,8 +323,7 @@ class SqliteJournal:
             # The disk may be full. Requeue the rows, because no later change may be stored without
             # them.
             self._pending = rows + self._pending
-            if self._connection.in_transaction:
-                await self._connection.execute("ROLLBACK")
+            await self._roll_back()
             raise
         self._is_disk_full = False
         if self.flushes == 1:  # Only the first transaction has the start, which must be synced.
@@ -339,24 +338,42 @@ class SqliteJournal:
         size = sum(map(len, rows))
         is_outgrown = self.flushes > 0 and size > self._appendable_bytes
         is_compacting = is_outgrown or self._stored + len(rows) > self._changes_max
-        if is_compacting:
-            rows = [encode(change) for change in self._state.changes()]
-            # If the state alone exceeds the limit, double the limit.
-            self._changes_max = max(self._changes_max, 2 * len(rows))
+        is_compacted = is_compacting and await self._try_compact()
+        if not is_compacted:
+            await self._append(rows)
+        self.flushes += 1
+        self._appendable_bytes -= size
+        self._flushed = applied
+        self._durable_sequence = sequence
+        return is_compacted
+
+    async def _try_compact(self) -> bool:
+        """Replace all rows with the state. If the disk refuses that, an append may still fit."""
+        rows = [encode(change) for change in self._state.changes()]
+        # If the state alone exceeds the limit, double the limit.
+        self._changes_max = max(self._changes_max, 2 * len(rows))
+        try:
             await self._insert_in_transaction(["DELETE FROM changes"], rows)
-            self._stored = 0
-        elif len(rows) <= ROWS_PER_INSERT_MAX:
+        except sqlite3.OperationalError as error:
+            if not _is_refused_write(error):
+                raise
+            await self._roll_back()
+            return False
+        self._stored = len(rows)
+        return True
+
+    async def _append(self, rows: list[bytes]) -> None:
+        if len(rows) <= ROWS_PER_INSERT_MAX:
             # A single statement is a transaction: one round trip to the database's thread.
             placeholders = ",".join(["(?)"] * len(rows))
             await self._connection.execute(f"{_INSERT} {placeholders}", rows)
         else:
             await self._insert_in_transaction([], rows)
-        self.flushes += 1
         self._stored += len(rows)
-        self._appendable_bytes -= size
-        self._flushed = applied
-        self._durable_sequence = sequence
-        return is_compacting
+
+    async def _roll_back(self) -> None:
+        if self._connection.in_transaction:
+            await self._connection.execute("ROLLBACK")
 
     async def _insert_in_transaction(self, preamble: list[str], rows: list[bytes]) -> None:
         for statement in ("BEGIN", *preamble):

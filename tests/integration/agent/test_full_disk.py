@@ -251,3 +251,25 @@ async def test_an_agent_inherits_the_last_deadline_of_a_dead_watchdog(disk: Path
         finally:
             await agent.close()
             kill_watchdogs(disk)
+
+
+async def test_an_agent_that_records_its_start_can_write_although_no_compaction_fits(
+    disk: Path,
+) -> None:
+    """Without guests, its lease would otherwise prevent the restart of those that are gone."""
+    journal = await reopen(disk / "journal")
+    await journal.write(ValueStored(name="value", value=""))
+    with full(disk):
+        for number in count():  # The state outgrows the reserve.
+            journal.write_behind(ValueStored(name=str(number), value="x" * 100_000))
+            if not await journal.try_flush():
+                break
+        await journal.close()
+        for expected in ("", "stored"):
+            journal = await reopen(disk / "journal")
+            try:
+                assert journal.state.lease_values["value"] == expected
+                journal.write_behind(ValueStored(name="value", value="stored"))
+                assert await journal.try_flush()
+            finally:
+                await journal.close()
