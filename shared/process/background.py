@@ -56,7 +56,7 @@ async def run_program_async(
     As in `programs.run_program`, a failure to start or a timeout gives exit code 1, with the reason
     in `stderr`. A timeout or a cancellation kills the process. `options` are passed to `spawn`.
     """
-    with _memory_file() as stdout, _memory_file() as stderr:
+    with memory_file() as stdout, memory_file() as stderr:
         process = None
         try:
             async with asyncio.timeout(timeout_s):
@@ -73,7 +73,7 @@ async def run_program_async(
                 await kill_process(process)
 
 
-def _memory_file() -> IO[bytes]:
+def memory_file() -> IO[bytes]:
     """Return an anonymous file that needs no space on a disk."""
     return open(memfd_create("output"), "ab+")
 

@@ -22,14 +22,13 @@ from contextlib import suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import IO, Any, Final
 
 import structlog
 
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
 from shared.images.control import CommandControl
-from shared.process.background import start_process, wait_for_exit
+from shared.process.background import memory_file, start_process, wait_for_exit
 from shared.process.event_loop import loop_time
 from shared.process.files import read_direct
 from shared.process.launcher_client import spawn
@@ -49,6 +48,9 @@ _COMMON_SETTINGS: Final = (
 )
 # A local group may also be the machine's. That limit must not prune the machine's own versions.
 _LOCAL_SETTINGS: Final = f'{_COMMON_SETTINGS} backup/archive_dir="/etc/lvm/archive/vmpool"'
+# LVM refuses a change if it cannot archive the previous metadata in this directory.
+_SYSTEM_DIRECTORY: Final = Path("/etc/lvm")
+_ARCHIVE_FREE_BYTES_MIN: Final = 32 << 20
 # LVM's exit code for a missing volume group, and for most other failures.
 _COMMAND_FAILED: Final = "5"
 _REPORTS: Final = {
@@ -249,12 +251,13 @@ class LvmCommands:
 
     def _lvm(self, group: Group, command: str, *arguments: str) -> tuple[str, ...]:
         """Return the command line of an LVM command."""
+        archive = " backup/archive=0 backup/backup=0" if _is_archive_full() else ""
         if not group.lun:
-            return ("lvm", command, "--config", _LOCAL_SETTINGS, *arguments)
+            return ("lvm", command, "--config", _LOCAL_SETTINGS + archive, *arguments)
         settings = (
             f'{_COMMON_SETTINGS} devices/filter=["a|.*|"] devices/global_filter=["a|.*|"] '
             f'activation/volume_list=["{group.name}"] activation/read_only_volume_list=[] '
-            f'global/locking_dir="{self._directory / group.name}"'
+            f'global/locking_dir="{self._directory / group.name}"{archive}'
         )
         return ("lvm", command, "--devices", group.lun, "--config", settings, *arguments)
 
@@ -282,7 +285,8 @@ class LvmCommands:
         """
         name = argv[1] if argv[0] == "lvm" else argv[0]
         self._abandoned = [process for process in self._abandoned if process.poll() is None]
-        with TemporaryFile() as stdout, TemporaryFile() as stderr:
+        # LVM succeeds although a full disk has refused its output.
+        with memory_file() as stdout, memory_file() as stderr:
             start = partial(
                 _start, argv, stdin=lock or subprocess.DEVNULL, stdout=stdout, stderr=stderr
             )
@@ -302,6 +306,16 @@ class LvmCommands:
                 reason = " ".join(_read_text(stderr).split())[-1000:] or f"exit code {code}"
                 raise SrBackendFailure(str(code), "", f"{name}: {reason}")
             return _read_text(stdout)
+
+
+def _is_archive_full() -> bool:
+    """Return whether a copy of the metadata may not fit. A guest's volume must still grow."""
+    try:
+        space = os.statvfs(_SYSTEM_DIRECTORY)
+    except OSError:
+        return False
+    lacks_inodes = space.f_files > 0 and space.f_favail == 0
+    return lacks_inodes or space.f_bavail * space.f_frsize < _ARCHIVE_FREE_BYTES_MIN
 
 
 def _lock_for_zeroing(path: Path) -> FileIO:
