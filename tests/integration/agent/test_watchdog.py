@@ -113,7 +113,7 @@ async def test_orders_do_not_queue_up_while_the_disk_stalls(tmp_path: Path) -> N
 
 
 async def test_a_watchdog_that_cannot_store_its_state_still_kills(tmp_path: Path) -> None:
-    """A full disk also terminates the agent, so only the watchdog can kill the guests."""
+    """A failing disk may also terminate the agent, so only the watchdog can kill the guests."""
     with sleeper() as guest:
         async with watchdog(tmp_path, guest.pid) as guard:
             (tmp_path / "watchdog.new").mkdir()
