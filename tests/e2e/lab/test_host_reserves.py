@@ -101,7 +101,12 @@ def test_a_host_offers_no_memory_that_it_or_an_unmanaged_domain_needs(stage: Lab
 
     (stage.lab.shared / "consoles").mkdir(exist_ok=True)
     stage.foreign_guest("unmanaged").wait_for_output("tick 2 ")
+    started = api.host.get_other_config(host)["agent_start_time"]
     stage.pool.kill("host1")  # A new agent takes an inventory immediately.
+    until(
+        lambda: api.host.get_other_config(host)["agent_start_time"] != started,
+        what="the new agent responds",
+    )
     # Other programs count in steps of at least 256 MiB, and the domain has 96 MiB.
     until(
         lambda: int(api.host.get_memory_unmanaged(host)) % step_of(total) == 96 * MIB,
