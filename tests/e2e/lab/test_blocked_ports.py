@@ -65,9 +65,9 @@ def test_no_blocked_port_stops_a_guest(package: Path, tmp_path: Path) -> None:
         for ports, hooks, index in CELLS:
             machine = machines[index]
             cell = f"{ports} of {machine.name}, {' and '.join(hooks)}"
-            machine.in_network("nft", "-f-", stdin=firewall(ports, hooks)).check_returncode()
+            machine.command("nft", firewall(ports, hooks))
             wait_for_stable_leases(machines)
-            machine.in_network("nft", "delete table inet blocked").check_returncode()
+            machine.command("nft", "delete table inet blocked")
             until(
                 lambda: live(machines) == 3 and are_complete(machines),
                 what=f"the pool has recovered from {cell}",

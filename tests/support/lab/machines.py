@@ -145,17 +145,12 @@ class CleanMachine:
         """Return whether the process with this directory in /proc belongs to the machine."""
         return (process / "ns/net").samefile(self._netns)
 
-    def in_network(self, *command: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a program of the test machine in this machine's network namespace."""
-        argv = ["nsenter", f"--net={self._netns}", *command]
-        return subprocess.run(
-            argv,
-            input=stdin,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=COMMAND_TIMEOUT_S,
-        )
+    def in_network(self, *command: str) -> subprocess.CompletedProcess[str]:
+        """Run a program of the test machine in this machine's network namespace.
+
+        Debian 12's `nft` crashes on the sets of Debian 13's, so run an installed machine's own.
+        """
+        return _run(["nsenter", f"--net={self._netns}", *command])
 
     def bytes_sent(self) -> int:
         """Return the number of bytes that the machine has sent on its first NIC."""

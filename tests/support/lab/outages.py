@@ -80,14 +80,9 @@ def packet_loss(
     with ExitStack() as undo:
         for machine in machines:
             match = "" if machine is victim else f"ip saddr {victim.address}"
-            _run_nft(machine, DROP_RULES.format(match=match, percent=percent))
-            undo.callback(_run_nft, machine, "delete table inet packet_loss")
+            machine.command("nft", DROP_RULES.format(match=match, percent=percent))
+            undo.callback(machine.command, "nft", "delete table inet packet_loss")
         yield
-
-
-def _run_nft(machine: CleanMachine, script: str) -> None:
-    result = machine.in_network("nft", "--file", "/dev/stdin", stdin=f"{script}\n")
-    assert result.returncode == 0, result.stderr
 
 
 @contextmanager
