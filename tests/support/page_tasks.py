@@ -221,11 +221,11 @@ def edit_vm(ui: UiSession) -> Steps:
     ui.device.press(ui.button("Edit"))
     panel = ui.page.get_by_role("complementary")
     ui.device.write(panel.get_by_label("Memory"), "0.125")
-    ui.device.write(panel.get_by_label("CPUs"), "3")
+    ui.device.write(panel.get_by_label("CPUs"), "2")  # A real host may have no more.
     yield
     ui.device.press(ui.button("Save"))
     return lambda x: (
-        (x.VM.get_VCPUs_max(ui.vm), x.VM.get_memory_static_max(ui.vm)) == ("3", str(GIB // 8))
+        (x.VM.get_VCPUs_max(ui.vm), x.VM.get_memory_static_max(ui.vm)) == ("2", str(GIB // 8))
     )
 
 

@@ -46,7 +46,7 @@ CASES: Final = [
 
 
 @pytest.mark.parametrize(("task", "hand_of"), CASES)
-def test_a_task_completes_although_the_leader_dies_during_it(
+def test_each_task_completes_and_some_survive_the_leader(
     cluster: RunningCluster,
     tmp_path: Path,
     task: Callable[[UiSession], Steps],
@@ -61,6 +61,7 @@ def test_a_task_completes_although_the_leader_dies_during_it(
         hosts = tuple(cluster.host_uuids)
         steps = task(UiSession(page, hand_of(page), cluster.call_with_retry, vm, tmp_path, hosts))
         next(steps)
+        # tests/e2e/lab/test_web_ui_tasks.py kills the leader in each other task.
         if task in {start_vm, shut_down_vm, open_console}:
             with losing_leader(page):
                 cluster.parts[cluster.wait_for_leader()].kill()
