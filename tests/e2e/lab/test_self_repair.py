@@ -88,8 +88,8 @@ def clock_jump(ahead_s: int, machine: Machine) -> Iterator[None]:
 FAULTS: Final[dict[str, Callable[[Machine], AbstractContextManager[None]]]] = {
     "full disk": full_disk,
     "stopped nats-server": stopped_nats_server,
-    "hears nobody": partial(lost_direction, "input"),
-    "is not heard": partial(lost_direction, "output"),
+    "inbound loss": partial(lost_direction, "input"),
+    "outbound loss": partial(lost_direction, "output"),
     "clock jumps ahead": partial(clock_jump, DAY_S),
     "clock jumps back": partial(clock_jump, -DAY_S),
 }
@@ -97,7 +97,7 @@ FAULTS: Final[dict[str, Callable[[Machine], AbstractContextManager[None]]]] = {
 # a standby, which may then try to take over from a healthy leader.
 CASES: Final = [
     *((fault, "leader") for fault in FAULTS),
-    *((fault, "elsewhere") for fault in ("hears nobody", "is not heard")),
+    *((fault, "elsewhere") for fault in ("inbound loss", "outbound loss")),
 ]
 
 
