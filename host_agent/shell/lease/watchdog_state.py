@@ -41,7 +41,7 @@ def replace_state(path: Path, content: bytes) -> None:
 
 
 def _pad(path: Path, size: int) -> None:
-    """Append spaces to a file until it has `size` bytes, or until the disk is full."""
+    """Append spaces to a file up to `size` bytes. After a failure, the next save continues."""
     with contextlib.suppress(OSError), _opened(path) as file:
         os.write(file, b" " * (size - os.lseek(file, 0, os.SEEK_END)))
 

@@ -1,7 +1,7 @@
 """Finds the watchdogs that earlier agents have left, and the order that they enforce.
 
-Problem: on a stalled or failing disk, the state file is outdated or missing. An agent that relied on it
-would inherit an expired deadline, or overlook a watchdog that later kills healthy guests.
+Problem: on a stalled or failing disk, the state file is outdated or missing. An agent that relied
+on it would inherit an expired deadline, or overlook a watchdog that later kills healthy guests.
 
 Mechanism: watchdogs are found in the process table. The agent copies each order into memory files,
 which its watchdogs keep open. The next agent reads them through /proc, even if the watchdog hangs.

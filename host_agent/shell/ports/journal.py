@@ -190,7 +190,10 @@ async def _load_state(connection: Database, state: JournalState) -> tuple[Journa
 
 
 def _reserve_space(write_ahead_log: Path, connection: sqlite3.Connection) -> int:
-    """Allocate spare blocks in both files if the disk has space, and return the spare bytes."""
+    """Allocate spare blocks in both files if the disk has space, and return the spare bytes.
+
+    A failure leaves the journal intact, and the next compaction tries again.
+    """
 
     def pragma(name: str) -> int:
         return int(connection.execute(f"PRAGMA {name}").fetchall()[0][0])
