@@ -49,7 +49,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 
-HOSTED: Final = tuple(SAGAS)
+HOSTED: Final = tuple(sorted(SAGAS))  # They register in the order of imports, which can vary.
 # Of operations that need some.
 TOO_LARGE: Final = ValueNotSupported("the command", "9 MB long", "8 are the most")
 
