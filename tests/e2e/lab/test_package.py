@@ -114,7 +114,9 @@ def test_updating_and_removing_the_package_does_not_harm_running_guests(
     assert ended == [f"disable --quiet --now {x}-tls.socket" for x in ("libvirtd", "virtproxyd")]
 
     calls.unlink()
-    watchdog = machine.directory / "var/lib/vmpool/agent/watchdog.json"
+    # The link's target is a path in the machine's root directory.
+    target = (machine.directory / "var/lib/vmpool/agent/watchdog.json").readlink()
+    watchdog = machine.directory / target.relative_to("/")
     wait_for_watchdog_exit(watchdog)
     watchdog.write_text('{"order": {"deadline": 12.5}}')
     with pytest.raises(AssertionError, match="first run `vmpool host remove"):
