@@ -37,6 +37,7 @@ from vmpool.backup.site.replication import (
 from vmpool.backup.transfer.snapshots import disks_by_device
 from vmpool.client.api import api, task_api
 from vmpool.client.api_records import VmRecord
+from vmpool.client.disks import restore_tpm
 from vmpool.client.errors import Unreachable
 from vmpool.client.job_queue import list_jobs
 from vmpool.client.lookup import find_by_uuid
@@ -110,12 +111,22 @@ class Failover:
         if self.remote is not None:
             yield from self._request_handover(self.remote, record)
         replica = chosen or last_replica(self.local, vm)
+        self._restore_removed_tpm(vm, replica["ref"])
         label = f"Reverting to {replica['name_label']}"
         task_api(self.local, self.progress, label).VM.fail_over_site(
             replica["ref"], self.remote is not None
         )
         self._wait_for_merges(vm)
         yield replica_timestamp(replica)
+
+    def _restore_removed_tpm(self, vm: str, replica: str) -> None:
+        """Give the VM the replica's TPM if the primary pool has since removed it.
+
+        A revert replaces the state of a TPM, but creates none.
+        """
+        if not api(self.local).VM.get_VTPMs(vm) and held_replica(self.local, vm).source:
+            for vtpm in api(self.local).VM.get_VTPMs(replica):
+                restore_tpm(self.local, vm, api(self.local).VTPM.get_contents(vtpm))
 
     def _wait_for_merges(self, vm: str) -> None:
         """Wait for up to MERGE_TIMEOUT_S until no merge is running in the VM's disk chains.

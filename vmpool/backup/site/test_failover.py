@@ -55,7 +55,7 @@ def boot_replica(
     timestamp = replica_timestamp(replica)
     job = OwningJob(JobPurpose.BOOT_TEST, record["uuid"])
     with _temporary_clone(client, progress, replica, f"{name} (test failover)", job) as clone:
-        for vtpm in api(client).VM.get_VTPMs(vm):
+        for vtpm in replica["VTPMs"]:
             restore_tpm(client, clone, api(client).VTPM.get_contents(vtpm))
         task_api(client, progress, f"Starting a replica of {name}").VM.start(clone, False, False)
         progress.notify(f"Waiting for the replica of {name} to boot")
