@@ -103,6 +103,38 @@ def test_an_older_backup_is_not_the_latest_when_the_vms_repository_is_missing(
     assert [bool(x.error) for x in scrub_each(view.target, [VM], RateLimit(None))] == [True]
 
 
+def test_an_unreadable_shared_snapshot_may_be_the_latest_unless_the_vm_has_moved(
+    store: S3Store,
+) -> None:
+    old = (vm := VmOnS3(store.shared, writer=POOL)).back_up({0: 1})
+    moved = back_up_alone(store, VmOnS3(store.shared, uuid=WEB, name="web"))
+    earlier = {*Path(store.name).glob("snapshots/*")}
+    vm.back_up({1: 2})
+    for damaged in (added := {*Path(store.name).glob("snapshots/*")} - earlier):
+        damaged.unlink()
+        damaged.write_bytes(b"damaged" * 20)
+    shutil.rmtree(os.environ["RESTIC_CACHE_DIR"])
+
+    view = view_of(store, "db1")
+    with pytest.raises(BackupError, match=f"delete the object .* --restore-point {old.made} "):
+        view.select("db1")
+    assert view.select("db1", old.made).made == old.made
+    assert view_of(store, "web").select("web").made == moved.made
+    for damaged in added:
+        damaged.unlink()
+    assert view_of(store, "db1").select("db1").made == old.made
+
+
+def test_a_snapshot_with_invalid_tags_may_be_the_latest_only_of_its_vm(store: S3Store) -> None:
+    VmOnS3(store.shared).back_up({0: 1})
+    web = VmOnS3(store.shared, uuid=WEB, name="web").back_up({0: 1})
+    run_restic(store.name, "backup", __file__, "--tag", f"vm={VM},made=never")
+
+    with pytest.raises(BackupError, match=r"invalid tags.*may be a newer backup"):
+        view_of(store, "db1").select("db1")
+    assert view_of(store, "web").select("web").made == web.made
+
+
 @pytest.mark.nightly
 def test_a_vms_repository_is_found_without_its_entry(store: S3Store) -> None:
     vm, old, new = moved_vm(store)

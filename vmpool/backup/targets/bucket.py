@@ -285,7 +285,9 @@ class Bucket:
                 self._remember(each, backups.append)
             except KeyError, ValueError:
                 text = f"the restic snapshot {each.id[:8]} in {self.name} has invalid tags"
-                strays.append(Problem(text=f"{text}: discard it with `restic forget`"))
+                named = each.tag_values.get("vm", "")
+                text += ": discard it with `restic forget`"
+                strays.append(Problem(text=text, vm=named if is_safe_name(named) else ""))
         notes = (x.tag_values for group in self._annotations.values() for x in group)
         aliases = {x.get("snapshot", ""): x["made"] for x in notes if ALIAS in x}
         for key, snapshot in name_backups(backups, aliases, self._reserved_names()).items():

@@ -130,11 +130,18 @@ class StoreView:
             if item.sequence and x.has_unknown_position and x.made.startswith(time_prefix)
         )
         for stray in (*self.listing.strays, *unordered):
-            if stray.vm == uuid and made != time_prefix:
+            if made != time_prefix and self._may_be_newer(stray, item):
                 raise BackupError(
                     f"{stray.text}. It may be a newer backup; --restore-point {made} ignores it"
                 )
         return item
+
+    def _may_be_newer(self, stray: Problem, item: Item) -> bool:
+        """Return whether a skipped entry may be a later backup of the item's VM."""
+        if stray.vm or not isinstance(target := self.target, S3Store):
+            return stray.vm == item.vm
+        # The entry is in the shared repository, to which a VM with its own never returns.
+        return target.repository_of(item) is target.shared
 
     def is_vm_deleted(self, vm: str) -> bool:
         """Return whether the VM with this UUID was deleted, and no other copy of it may live on."""
