@@ -51,7 +51,7 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Adoption(start_paused=False, vdis=(_VDI,), devices={"0": "sda"}),
     args.Suspend(vdi=_VDI),
     args.Resume(start_paused=True, image="vm.1", vdi=_VDI),
-    args.Shutdown(tries_clean_shutdown=False),
+    args.Shutdown(tries_clean_shutdown=False, unpauses=True),
     args.Crash(reason="the guest crashed", then=OnCrashBehaviour.RESTART, dump=_VDI),
     args.StorageLoss(destination=HOST, srs=(SrRef("OpaqueRef:sr"),), since_us=1),
     args.Migration(

@@ -80,7 +80,7 @@ from pool_master.core.state.pool import Pool, StaleDomain
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.vm.shutdown import shutdown
+from pool_master.core.vm.shutdown import unpause_and_shut_down
 from pool_master.core.vm.suspend import suspend
 from shared.process.backoff import backoff_delay_s
 from shared.xenapi.enums import VmOperation
@@ -381,10 +381,12 @@ def stop_guest(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> 
     Raises:
         XenApiError: the VM does not allow the operation now.
     """
-    stop = suspend if _should_suspend(pool, evacuation, vm, context) else shutdown
-    subtask_context = replace(
-        context, command_id=f"{context.command_id}/{vm.uuid}", label=f"VM.{stop.__name__}"
+    stop, label = (
+        (suspend, "VM.suspend")
+        if _should_suspend(pool, evacuation, vm, context)
+        else (unpause_and_shut_down, "VM.shutdown")
     )
+    subtask_context = replace(context, command_id=f"{context.command_id}/{vm.uuid}", label=label)
     return [
         with_changes(event, subtask_of=evacuation.task)
         if isinstance(event, ev.OperationAccepted)

@@ -69,9 +69,14 @@ class Resume(Arguments, frozen=True):
 
 
 class Shutdown(Arguments, frozen=True):
-    """Arguments of a shutdown. With `tries_clean_shutdown`, a clean shutdown is requested before a forced stop."""
+    """Arguments of a shutdown.
+
+    With `tries_clean_shutdown`, a clean shutdown is requested before a forced stop. With `unpauses`,
+    the guest is unpaused first.
+    """
 
     tries_clean_shutdown: bool = True
+    unpauses: bool = False
 
 
 class Crash(Arguments, frozen=True):

@@ -1,7 +1,8 @@
 """VM.clean_shutdown, VM.hard_shutdown and VM.shutdown.
 
 A clean shutdown asks the guest to shut down, and a hard shutdown destroys its domain. VM.shutdown
-tries a clean shutdown, and falls back to a hard one.
+tries a clean shutdown, and falls back to a hard one. Before a host stops, that shutdown begins by
+unpausing a paused guest.
 
 For a suspended VM, VM.hard_shutdown and VM.shutdown delete the memory image. If the image is in an
 SR, the VM is Halted immediately, and a separate operation deletes the image. If it is in the hosts'
@@ -14,6 +15,7 @@ from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.halt_causes import describe_halt
+from pool_master.core.rules.alerts import active_alerts
 from pool_master.core.rules.allowed.host_operations import recovery_advice
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
@@ -39,7 +41,9 @@ from pool_master.core.vm.operations import (
     cancel_preempted,
     host_for_operation,
 )
+from pool_master.core.vm.pause import UNPAUSE
 from pool_master.core.vm.saga import CommandResult, Saga, fail_on_host_loss
+from shared.alerts import catalog
 from shared.protocol.messages import (
     CommandFailed,
     DestroyDomain,
@@ -56,6 +60,8 @@ from shared.xenapi.refs import HostRef
 IMAGE_DISCARDING_OPERATIONS: Final = operations_with(Trait.DISCARDS_IMAGE)
 # xapi's domain_shutdown_total_timeout.
 SHUTDOWN_TIMEOUT_S: Final = 1200.0
+# The steps of VM.shutdown. It begins at the second one unless it unpauses the guest.
+_UNPAUSE_STEP, _CLEAN_STEP, _HARD_STEP = range(3)
 
 
 @call(
@@ -109,6 +115,23 @@ def shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     arguments = args.Shutdown(tries_clean_shutdown=vm.power_state is PowerState.RUNNING)
     accepted = accept(vm, kind, context, host=host, arguments=arguments)
     return [accepted, *decide_always_run_for_operation(vm, kind)]
+
+
+def unpause_and_shut_down(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
+    """Return the events of a VM.shutdown that unpauses a paused guest, so that it can save its data.
+
+    A guest stays paused, and is powered off, if a disk error has paused it or VM.unpause is refused.
+    """
+    events = shutdown(pool, context, vm)
+    if operation_error(vm, VmOperation.UNPAUSE) or any(
+        alert.obj_uuid == vm.uuid for alert in active_alerts(pool, catalog.VM_DISK_ERROR)
+    ):
+        return events
+    arguments = args.Shutdown(unpauses=True)
+    return [
+        with_changes(x, arguments=arguments) if isinstance(x, ev.OperationAccepted) else x
+        for x in events
+    ]
 
 
 def _assert_not_stuck(pool: Pool, vm: Vm) -> None:
@@ -180,27 +203,34 @@ def hard_shutdown_action(_pool: Pool, _operation: Operation, vm: Vm) -> HostActi
 
 
 def _shutdown_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
-    """Return the first action of VM.shutdown: clean if the VM was Running, and otherwise hard."""
+    """Return the first stop of VM.shutdown: clean if the guest can respond, and otherwise hard."""
     assert isinstance(operation.arguments, args.Shutdown)
     is_clean = operation.arguments.tries_clean_shutdown and not vm.suspend_image
     return _clean_shutdown_action() if is_clean else hard_shutdown_action(pool, operation, vm)
 
 
+def _shutdown_step(operation: Operation) -> int:
+    assert isinstance(operation.arguments, args.Shutdown)
+    return operation.step + (_UNPAUSE_STEP if operation.arguments.unpauses else _CLEAN_STEP)
+
+
 # --- Results from the host
 
 
-def _escalate_to_hard_shutdown(
+def _advance_shutdown(
     _pool: Pool, operation: Operation, vm: Vm, result: CommandResult
 ) -> list[ev.Event]:
-    """Return the event that advances to a hard shutdown if the clean shutdown has failed.
+    """Return the events that continue VM.shutdown after an unpause, or a failed clean shutdown.
 
-    There is no event if the shutdown was cancelled, or if its domain is no longer the VM's current
-    domain.
+    After a failure, there are none if the shutdown was cancelled, or if its domain is no longer the
+    VM's current domain. The clean shutdown of a guest that is still paused fails at once.
     """
-    if operation.step > 0 or not isinstance(result, CommandFailed):
-        return []
+    step, advanced = _shutdown_step(operation), advance_operation(operation, operation.host)
+    if not isinstance(result, CommandFailed):
+        is_unpaused = step == _UNPAUSE_STEP
+        return [*UNPAUSE.effect(operation, vm, result.observation), advanced] if is_unpaused else []
     should_escalate = result.code != TaskCancelled.code and is_current_target(operation, vm)
-    return [advance_operation(operation, operation.host)] if should_escalate else []
+    return [advanced] if should_escalate and step < _HARD_STEP else []
 
 
 def _on_success(
@@ -272,8 +302,9 @@ HARD_SHUTDOWN: Final = Saga(
 )
 SHUTDOWN: Final = Saga(
     operations=(VmOperation.SHUTDOWN,),
-    steps=(_shutdown_action, hard_shutdown_action),
-    on_result=_escalate_to_hard_shutdown,
+    steps=(*UNPAUSE.steps, _shutdown_action, hard_shutdown_action),
+    step_of=_shutdown_step,
+    on_result=_advance_shutdown,
     effect=_on_forced_success,
     cleanup=_complete_others_if_halted,
     on_host_lost=_handle_host_loss,
