@@ -84,7 +84,7 @@ def init(
     from pool_master.config import POOL_NAME
     from vmpool.machine.config.machine_files import Identity
     from vmpool.machine.config.plan import Machine, new_plan
-    from vmpool.machine.joining.membership import create_pool, wait_until_joinable
+    from vmpool.machine.joining import membership
     from vmpool.machine.system.services import has_systemd
     from vmpool.machine.system.storage import set_up_shared_storage
 
@@ -93,6 +93,7 @@ def init(
     if not POOL_NAME.fullmatch(pool):
         raise UsageError(f"invalid --pool {pool}: use only letters, digits and hyphens")
     with as_root():
+        membership.assert_not_in_pool()  # Its own storage would be reported as another pool's.
         identity = Identity.new()
         machine = Machine(
             name=name or socket.gethostname(),
@@ -100,13 +101,13 @@ def init(
             host_key=identity.host.public,
             master_key=identity.master.public,
         )
-        create_pool(
+        membership.create_pool(
             set_up_shared_storage(new_plan(pool, masters), shared, allow_local=allow_local_disk),
             machine,
             identity,
         )
         if has_systemd():
-            wait_until_joinable(machine.address)
+            membership.wait_until_joinable(machine.address)
     terminal = Terminal()
     terminal.print_text(
         f"{machine.name} ({machine.address}) is the first machine of the pool {pool}."

@@ -54,7 +54,7 @@ def create_pool(
     Raises:
         DeployError: the machine is already in a pool, or does not meet the requirements.
     """
-    _assert_not_in_pool()
+    assert_not_in_pool()
     assert_requirements(is_host=machine.is_host)
     assert_ports_free(is_host=machine.is_host)
     plan = admit(plan, machine)
@@ -94,7 +94,7 @@ def join_pool(token: JoinToken, name: str, address: str, *, is_host: bool) -> Pl
             rejected by the master.
         OSError: the master does not respond.
     """
-    _assert_not_in_pool()
+    assert_not_in_pool()
     assert_requirements(is_host=is_host)
     assert_ports_free(is_host=is_host)
     identity = Identity.load(ROOT)
@@ -220,7 +220,8 @@ def require_master(store: PlanStore) -> tuple[Plan, Machine]:
     return plan, me
 
 
-def _assert_not_in_pool() -> None:
+def assert_not_in_pool() -> None:
+    """Raise DeployError if this machine is a member of a pool."""
     if PlanStore().exists:
         pool = PlanStore().read().pool
         raise DeployError(

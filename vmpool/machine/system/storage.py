@@ -30,16 +30,23 @@ ACCESS_TIMEOUT_S: Final = 5.0
 
 
 def set_up_shared_storage(plan: Plan, location: str, *, allow_local: bool) -> Plan:
-    """Create the pool's marker file on shared storage, and return the plan with that storage.
+    """Create a new pool's marker file on shared storage, and return the plan with that storage.
 
     `location` is a directory or an NFS share; "" leaves the plan unchanged. `allow_local` accepts a
     directory on a local disk, and creates it if it is missing.
 
     Raises:
-        DeployError: the location cannot be shared.
+        DeployError: the location cannot be shared, or has another pool's SR. The pools would
+            overwrite and delete each other's TPM state, and the new one could not create its SR.
     """
     plan = with_shared_storage(plan, location)
     if location:
+        if sr_uuid := read_sr_uuid(location):
+            raise DeployError(
+                f"{location} holds the SR {sr_uuid} of another pool: choose another directory. If "
+                "that pool is lost, run `vmpool pool restore`, or omit --shared and reattach the "
+                "SR with `vmpool sr-introduce`"
+            )
         write_marker(location, plan.authority.fingerprint, allow_local=allow_local)
     return plan
 

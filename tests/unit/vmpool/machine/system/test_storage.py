@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from shared.images.chains import SR_MARKER
 from shared.storage.drivers.directory import mount_point_of
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 from vmpool.machine.config.machine_files import AGENT, Identity, machine_files, with_storage
@@ -22,7 +23,12 @@ from vmpool.machine.config.plan import (
 from vmpool.machine.joining.messages import StorageRequest
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import handle_storage_request
-from vmpool.machine.system.storage import why_marker_missing, why_unusable, write_marker
+from vmpool.machine.system.storage import (
+    set_up_shared_storage,
+    why_marker_missing,
+    why_unusable,
+    write_marker,
+)
 
 POOL = new_plan("lab", 1).authority.fingerprint
 
@@ -43,6 +49,17 @@ def test_the_marker_distinguishes_the_shared_directory_from_a_local_one(tmp_path
     write_marker(str(tmp_path), new_plan("lab", 1).authority.fingerprint, allow_local=True)
     assert why_marker_missing(str(tmp_path), POOL) == f"{tmp_path} is a different directory here"
     assert why_marker_missing(f"{tmp_path}/x", POOL) == f"{tmp_path}/x is missing"
+
+
+def test_a_new_pool_refuses_the_storage_of_another_pool(tmp_path: Path) -> None:
+    for _attempt in range(2):  # A failed `pool init` leaves its marker, but no SR.
+        set_up_shared_storage(new_plan("lab", 1), str(tmp_path), allow_local=True)
+    (tmp_path / "storage").mkdir()
+    (tmp_path / "storage" / SR_MARKER).write_text("6e1a9a52-7f0b-4c57-9d55-0d5c3c1f8a10")
+    before = sorted(tmp_path.rglob("*"))
+    with pytest.raises(DeployError, match="another pool"):
+        set_up_shared_storage(new_plan("lab", 1), str(tmp_path), allow_local=True)
+    assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.skipif(not CAN_MOUNT, reason="nothing can be mounted here")
