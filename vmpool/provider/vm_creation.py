@@ -80,7 +80,7 @@ def _installation(session: Session, plan: State) -> Installation:
     template = session.ref("VM", plan["image"])
     source, disks = template_record(session, template), attached_disks(session, template)
     record, planned = _record(session, plan, source), known(plan["disks"], {})
-    options = _storage_options(session, source, disks, planned, record.get("affinity", ""))
+    options = _storage_options(session, disks, planned, record.get("affinity", ""))
     return Installation(
         template=template,
         record=record,
@@ -106,9 +106,7 @@ def _record(session: Session, plan: State, template: State) -> State:
     return record
 
 
-def _storage_options(
-    session: Session, template: State, image: Disks, planned: State, host: str
-) -> State:
+def _storage_options(session: Session, image: Disks, planned: State, host: str) -> State:
     """Return the options that put the image's disks, and by default all others, into one SR."""
     chosen = {known(planned[device]["sr"]) for device in planned.keys() & image} - {None}
     current = [disk.vdi["SR"] for disk in image.values()]
@@ -117,11 +115,12 @@ def _storage_options(
     if chosen:
         sr = session.ref("SR", *chosen)
         return {"SR": sr, "full_copy": {*current} != {sr}}
+    default = default_sr(session)
+    if {*current} - {default} and _can_use_shared_default(session, host):
+        return {"SR": default, "full_copy": True}
     # Without an SR, the pool may choose another host, but new disks go to the default SR.
-    if not current or planned.keys() <= image.keys() or current[0] == default_sr(session):
+    if not current or planned.keys() <= image.keys() or current[0] == default:
         return {}
-    if template.get("catalog_image") and _can_use_shared_default(session, host):
-        return {}  # The pool copies a catalog image to that SR.
     hosts = [session.call("PBD.get_host", x) for x in session.call("SR.get_PBDs", current[0])]
     return {"SR": current[0]} if not host or host in hosts else {}
 

@@ -335,16 +335,26 @@ def test_a_catalog_template_is_deleted_with_the_last_resource_that_has_it(stage:
 
 
 @pytest.mark.nightly
-def test_a_vm_with_additional_disks_uses_a_shared_default_sr(tmp_path: Path) -> None:
+def test_a_vm_uses_a_shared_default_sr_unless_it_names_another(tmp_path: Path) -> None:
     with running_stage(tmp_path, masters=1) as stage:
-        image = Managed(stage.admin, "image", catalog="debian-13").apply()
+        catalog = Managed(stage.admin, "image", catalog="debian-13").apply()
+        own = Managed(stage.admin, "image", file=str(stage.file), name="own").apply()
+        older = Managed(stage.admin, "vm", name="older", image=own.id, memory_mib=256).apply()
         host = stage.admin.ref("host", stage.uuid("host", "host1"))
         settings = ({"location": str(tmp_path / "nas")}, "0", "nas", "", "file", "user")
         stage.admin.run("SR.create", host, *settings, True, {})
         stage.cli("sr", "default", "nas")
-        vm = Managed(stage.admin, "vm", name="web", image=image.id, memory_mib=256)
-        vm.apply(disks={"0": {"size_gib": 10}, "1": SMALL})
-        assert {x["sr"] for x in vm.state["disks"].values()} == {stage.uuid("SR", "nas")}
+        older.assert_empty_plan()
+        nas, local = (stage.uuid("SR", name) for name in ("nas", "host1"))
+        for image, disks, expected in (
+            (catalog, {"0": {"size_gib": 10}, "1": SMALL}, nas),
+            (own, {"0": SMALL}, nas),
+            (own, {"0": SMALL, "1": SMALL}, nas),
+            (own, {"0": SMALL | {"sr": local}}, local),
+        ):
+            vm = Managed(stage.admin, "vm", name="web", image=image.id, memory_mib=256)
+            vm.apply(disks=disks)
+            assert {x["sr"] for x in vm.state["disks"].values()} == {expected}
 
 
 def test_bad_changes_fail_in_the_plan(vm: Managed) -> None:
