@@ -56,7 +56,11 @@ from pool_master.core.schema.datamodel import BOOL, STRING, command, map_of, set
 from pool_master.core.state.derived import Index
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
+from pool_master.core.state.protection.backup import (
+    BackupAction,
+    BackupJobRecord,
+    BackupScheduleState,
+)
 from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.quotas import owner_of
@@ -358,7 +362,8 @@ def _site_replication_jobs(pool: Pool, now: datetime) -> QueueEntries:
         yield job, concurrency
 
 
-def _scan_job(name: str, target: str) -> BackupTargetJob:
+def _scan_job(name: str, schedule: BackupScheduleState) -> BackupTargetJob:
+    target = schedule.settings.target
     return BackupTargetJob(
         id=derive(target, _SCAN_PURPOSE.format(name)),
         name=f"{backup_schedule_label(name)}: {SCAN}",
@@ -366,6 +371,7 @@ def _scan_job(name: str, target: str) -> BackupTargetJob:
         action=SCAN,
         schedule=name,
         target=target,
+        has_store=bool(schedule.store),
     )
 
 
@@ -382,11 +388,10 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
     """
     schedules = pool.record.schedules
     unscanned = [name for name, each in schedules.items() if each.scanned_in != pool.term]
-    for name in unscanned:
-        yield _scan_job(name, schedules[name].settings.target), 1
+    yield from ((_scan_job(name, schedules[name]), 1) for name in unscanned)
     for name, each in schedules.items():
         if each.vms_changed_at and name not in unscanned:
-            scan = _scan_job(name, each.settings.target)
+            scan = _scan_job(name, each)
             yield with_changes(scan, id=derive(scan.id, str(each.vms_changed_at))), 1
     readers = Counter[tuple[str, str]]()
     for ref, request in pool.in_flight(BackupJobRecord).items():
@@ -403,6 +408,7 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
             action=request.action.value,
             schedule=name,
             target=request.path if is_check else target_of(settings),
+            has_store=name in schedules and bool(schedules[name].store),
             task=ref,
             vms=",".join(request.vms),
             concurrency=store_concurrency(pool, name),

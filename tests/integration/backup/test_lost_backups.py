@@ -17,7 +17,8 @@ from shared.xenapi.jobs import BackupTargetJob
 from tests.sim.sites_client import target_of
 from tests.support.backup_store import BackedUpVm
 from tests.support.example_client import client_of
-from tests.support.facts import POOL, VM, VM_UUID, a_pool, vm_created
+from tests.support.facts import POOL, VM, VM_UUID, a_pool, master_elected, vm_created
+from tests.support.jobs import queued_jobs
 from tests.support.spec import Example, given
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.backup import BackupWorker
@@ -27,6 +28,7 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Item, Listing
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.transfer.snapshots import Snapshot
+from vmpool.client.errors import ClientError
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="needs qemu-img")
 KEEP_ONE: Final = {"keep_hourly": "0", "keep_daily": "1", "keep_weekly": "0", "keep_monthly": "0"}
@@ -254,3 +256,29 @@ def test_a_restored_pool_records_a_deletion_in_the_backups_that_it_takes_over(
     example.record([vm_created()])
     schedule.execute("scan", schedule.items[0])
     assert not store.listing().items[-1].is_vm_deleted
+
+
+def test_a_leader_without_the_mount_creates_no_second_store(tmp_path: Path) -> None:
+    client = client_of(example := given(*a_pool(1), vm_created()))
+    (directory := tmp_path / "backups").mkdir()
+    worker = BackupWorker(target_of("pool"), client, Store(directory))
+
+    def execute_jobs() -> None:
+        for job in queued_jobs(example, BackupTargetJob):
+            assert isinstance(job, BackupTargetJob)
+            worker.execute(job)
+
+    client.call("pool.set_backup_schedule", POOL, {"target": str(directory)})
+    execute_jobs()
+    directory.rename(tmp_path / "only on the first leader")
+    directory.mkdir()
+    example.and_given(master_elected(2))
+    with pytest.raises(ClientError, match="mounted on every master"):
+        execute_jobs()
+    assert [*directory.iterdir()] == []
+    assert any("mounted" in x["body"] for x in client.call("message.get_all_records").values())
+
+    for settings in ({}, {"target": str(directory)}):
+        client.call("pool.set_backup_schedule", POOL, settings)
+    execute_jobs()
+    assert Store(directory).exists

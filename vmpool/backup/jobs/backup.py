@@ -213,11 +213,23 @@ class BackupWorker:
         raises an alert, and is re-raised.
         """
         with self.new_batch(self.client, BackgroundProgress()).item():
+            self._assert_store_present(job)
             listing = self.scan_target(_named_vms(job))
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
             self._report_lost_pool_backups()
             self._record_deleted_vms(listing)
         return listing
+
+    def _assert_store_present(self, job: BackupTargetJob) -> None:
+        """Raise OperationError if the directory lacks the store that the pool has seen there.
+
+        It may be an empty mount point, where a new store would be on this master's system disk.
+        """
+        if job.has_store and isinstance(self.target, Store) and not self.target.exists:
+            raise OperationError(
+                f"the backups in {self.target.name} are missing. Check that it is mounted on every "
+                "master. To begin a new store, remove the schedule with --off, and create it again"
+            )
 
     def _record_deleted_vms(self, listing: Listing) -> None:
         vms = [*listing.by_vm()]
@@ -239,8 +251,11 @@ class BackupWorker:
         """Check a target for the schedule, which may not exist yet. A failure raises no alert."""
         (pool,) = api(self.client).pool.get_all()
         schedule = api(self.client).pool.get_backup_schedules(pool).get(self.schedule, {})
-        must_exist = schedule.get("target") == job.target and bool(self._records.fetch())
+        is_current = schedule.get("target") == job.target
+        must_exist = is_current and bool(self._records.fetch())
         self.target.assert_usable(must_exist=must_exist, allow_read_only=job.force)
+        if is_current:
+            self._assert_store_present(job)
         return ""
 
     def new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:
