@@ -192,3 +192,22 @@ def test_a_repeated_request_cannot_write_the_tpm_of_another_vm(
     assert sender.ask(Stage.PREPARE, uuid=victim, vtpm=vtpm).state is MigrationState.READY
     assert sender.ask(Stage.PREPARE, "new", uuid=victim, vtpm=vtpm).error
     assert written == {derive("tpm", "1")}
+
+
+@pytest.mark.parametrize("stage", [Stage.CHECK, Stage.PREPARE])
+def test_a_vm_is_refused_if_this_pool_already_has_its_tpm_state(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch, stage: Stage
+) -> None:
+    sender = Sender(teams, f"shared-tpm-{stage}")
+    stored = {derive(sender.name, "1"): b"the source's keys"}
+
+    async def access_vtpm(_hosts: object, _host: object, request: ReadVtpm | WriteVtpm) -> bytes:
+        if isinstance(request, WriteVtpm):
+            stored[request.vm_uuid] = request.contents
+        return stored.get(request.vm_uuid, b"")
+
+    monkeypatch.setattr(incoming, "send_vtpm_request", access_vtpm)
+    vtpm = SentVtpm(uuid=derive(sender.name, "VTPM"), contents=b"keys")
+    assert "already has TPM state" in " ".join(sender.ask(stage, vtpm=vtpm).error)
+    assert (sender.vm(), [*stored.values()]) == (None, [b"the source's keys"])
+    assert not sender.ask(stage, "another VM", vtpm=vtpm).error
