@@ -46,6 +46,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         diskless: Whether the VM had no disk at all.
         lost_devices: The comma-separated device numbers of the disks that the VM had lost.
         lost: The names of those disks, for display.
+        may_be_outdated: Whether an entry that its store's listing has skipped may be a later backup.
     """
 
     made: str
@@ -66,6 +67,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     diskless: bool = False
     lost_devices: Annotated[str, Meta(max_length=DETAIL_CHARACTERS_MAX)] = ""
     lost: Annotated[str, Meta(max_length=EXCLUDED_CHARACTERS_MAX)] = ""
+    may_be_outdated: bool = False
 
     @property
     def moment(self) -> datetime:

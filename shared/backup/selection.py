@@ -5,11 +5,12 @@ is the default, unless the user may well want another one:
 
 - It may be from another copy of the VM, such as a recovery test in another pool.
 - It lacks a disk that the VM has lost, and that an earlier backup contains.
+- An unreadable entry of a store may be a newer backup.
 
 The function then names the candidates instead of choosing.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from shared.backup.restore_points import UNKNOWN_DEVICE, RestorePoint
@@ -30,14 +31,20 @@ class AmbiguousRestorePoint(Exception):
         self.reason, self.candidates = reason, candidates
 
 
-def select_restore_point(points: Sequence[RestorePoint], time_prefix: str = "") -> RestorePoint:
+def select_restore_point(
+    points: Sequence[RestorePoint],
+    time_prefix: str = "",
+    schedules: Iterable[Sequence[RestorePoint]] = (),
+) -> RestorePoint:
     """Return the newest of a VM's restore points whose name starts with `time_prefix`.
 
-    `points` must be sorted oldest first. A complete name is never ambiguous.
+    `points` must be sorted oldest first. A complete name is never ambiguous. If they are from several
+    schedules, `schedules` has the sorted points of each.
 
     Raises:
         NoRestorePoint: No name has this prefix.
-        AmbiguousRestorePoint: The newest match is from another copy of the VM, or lacks a disk.
+        AmbiguousRestorePoint: The newest match is from another copy of the VM, lacks a disk, or may
+            be older than an unreadable entry.
     """
     matches = [point for point in points if point.made.startswith(time_prefix)]
     if not matches:
@@ -54,10 +61,20 @@ def select_restore_point(points: Sequence[RestorePoint], time_prefix: str = "") 
         reason = f"the newest backup, {newest.made}, lacks disks that the VM had lost"
     elif holders:
         reason = f"the newest backup, {newest.made}, has no disks, unlike an earlier one"
+    elif any(_may_hide_match(each, time_prefix) for each in (points, *schedules)):
+        reason = (
+            f"{newest.made} may not be the newest backup: the alert VM_BACKUP_ITEM_SKIPPED names an"
+            " unreadable entry that may be newer"
+        )
     else:
         return newest
     candidates = sorted({newest, *rivals, *holders}, key=lambda point: point.order)
     raise AmbiguousRestorePoint(reason, candidates)
+
+
+def _may_hide_match(points: Sequence[RestorePoint], time_prefix: str) -> bool:
+    matches = [point for point in points if point.made.startswith(time_prefix)]
+    return bool(matches) and matches[-1].may_be_outdated
 
 
 def rivals_of_newest(points: Sequence[RestorePoint]) -> list[RestorePoint]:

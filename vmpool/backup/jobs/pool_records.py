@@ -241,8 +241,13 @@ class PoolRecords:
         """
         name = vm_name_of(listing.items) or record["name_label"]
         damage = self.target.damage(vm) if listing.items else []
+        view = StoreView(self.target, listing)
         points = [
-            replace(point, stored=self.target.bytes_used(item.backup)) if item.backup else point
+            replace(
+                point,
+                stored=self.target.bytes_used(item.backup) if item.backup else 0,
+                may_be_outdated=view.may_be_outdated(item),
+            )
             for item, point in zip(
                 listing.items, restore_points(listing.items, damage, owner.pool), strict=True
             )

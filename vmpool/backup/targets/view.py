@@ -136,6 +136,10 @@ class StoreView:
                 )
         return item
 
+    def may_be_outdated(self, item: Item) -> bool:
+        """Return whether any skipped entry may be a later backup of the item's VM."""
+        return any(self._may_be_newer(stray, item) for stray in self.listing.strays)
+
     def _may_be_newer(self, stray: Problem, item: Item) -> bool:
         """Return whether a skipped entry may be a later backup of the item's VM."""
         if stray.vm or not isinstance(target := self.target, S3Store):

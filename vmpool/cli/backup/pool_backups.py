@@ -173,6 +173,12 @@ def select_current_in_pool(
     client: PoolClient, terminal: Terminal, vm: str, schedule_name: str, restore_point: str
 ) -> tuple[str, str]:
     """Return the result of `select_in_pool`, after a scan unless the timestamp is complete."""
+    records = _backups_of(client, vm, schedule_name).values()
+    if not any(restore_point in record["backups"] for record in records):
+        for record in records:
+            # The user may have removed the unreadable entry since the last scan.
+            if any(point.may_be_outdated for point in restore_points_of(record)):
+                _scan_vm(client, terminal, record["schedule"], record["VM_uuid"])
     ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
     if chosen != restore_point:
         # The store may have newer backups than the pool knows. If the chosen one has disappeared,
@@ -380,7 +386,8 @@ def select_in_pool(
     found = [(x, ref) for ref, record in records.items() for x in restore_points_of(record)]
     found.sort(key=lambda each: (each[0].order, each[1]))
     try:
-        chosen = select_restore_point([point for point, _ in found], restore_point)
+        schedules = map(restore_points_of, records.values())
+        chosen = select_restore_point([point for point, _ in found], restore_point, schedules)
     except NoRestorePoint as error:
         raise NotFound(f"{vm} has {error}") from None
     except AmbiguousRestorePoint as error:

@@ -139,11 +139,11 @@ def restore(
     """Restore a backup as a halted VM, and return the VM.
 
     `restore_point` is the timestamp of the backup, by default the latest. The default is refused if
-    that backup may be from another copy of the VM, or lacks a lost disk. If the original VM no
-    longer exists, the restored VM takes over its identity. Otherwise it gets a new identity. By
-    default, the VM has the original's name and networks, and its disks are in the pool's default
-    SR. `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay
-    disconnected until VIF.set_disconnected connects them.
+    that backup may be from another copy of the VM, lacks a lost disk, or may be older than an
+    unreadable entry of the store. If the original VM no longer exists, the restored VM takes over
+    its identity. Otherwise it gets a new identity. By default, the VM has the original's name and
+    networks, and its disks are in the pool's default SR. `new_name`, `network` and `sr` override
+    this. With `disconnected`, its VIFs stay disconnected until VIF.set_disconnected connects them.
 
     The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
     VM is created from the readable data, and the error lists the bad byte ranges.
@@ -191,11 +191,11 @@ def get_candidates(pool: Pool, VM_uuid: str) -> tuple[StringMap, ...]:
     Each entry has the keys `schedule`, `restore_point` and `reason`. The reason explains why there
     is no default, and is empty for the default. The result is empty if the VM has no backups.
     """
-    records = (pool.vm_backups[ref] for ref in get_by_VM_uuid(pool, VM_uuid))
+    records = [pool.vm_backups[ref] for ref in get_by_VM_uuid(pool, VM_uuid)]
     schedules = {point: record.schedule for record in records for point in record.points}
     points, reason = sorted(schedules, key=lambda point: point.order), ""
     try:
-        points = [select_restore_point(points)] if points else []
+        points = [select_restore_point(points, "", (x.points for x in records))] if points else []
     except AmbiguousRestorePoint as error:
         points, reason = list(error.candidates), error.reason
     return tuple(

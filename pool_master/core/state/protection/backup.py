@@ -141,8 +141,9 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
             " damage, unreadable, stored (bytes), quiescence, foreign (another pool or schedule"
             " owns it), deleting, excluded (the names of the disks whose data it omits), writer and"
-            " owner (the IDs of other pools), devices (the numbers of its disks), diskless, and"
-            " lost_devices and lost (the numbers and names of the disks that the VM had lost); a"
+            " owner (the IDs of other pools), devices (the numbers of its disks), diskless,"
+            " lost_devices and lost (the numbers and names of the disks that the VM had lost), and"
+            " may_be_outdated (an unreadable entry of the store may be a later backup); a"
             " missing key means 0, false, empty or unknown"
         ),
     ] = NO_ENTRIES
