@@ -17,6 +17,7 @@ from vmpool.client.uninstallation import (
     uninstall,
     uninstalled_objects,
 )
+from vmpool.provider.power import shut_down
 from vmpool.provider.schema import STRING_MAP, Attribute, Change, State
 from vmpool.provider.session import Session
 
@@ -139,8 +140,10 @@ def uninstall_with_own_disks(session: Session, vm: str, state: State) -> None:
         )
     assert_destroyable(session, uninstalled_objects(session, vm), tolerated=_TEMPORARY_ERRORS)
     if session.call("VM.get_power_state", vm) != "Halted":
-        # The file systems of a disk that remains should be unmounted.
-        session.run("VM.shutdown" if _foreign_disks(session, vm, state) else "VM.hard_shutdown", vm)
+        if _foreign_disks(session, vm, state):  # Their file systems should be unmounted.
+            shut_down(session, vm)
+        else:
+            session.run("VM.hard_shutdown", vm)
     for attempt in range(1, ATTEMPTS_MAX + 1):
         # The pool refuses to delete a disk that is attached after this list was made.
         confirmed = dict(uninstalled_objects(session, vm))

@@ -14,6 +14,7 @@ from vmpool.client.errors import ApiError, OperationError, undo_on_error
 from vmpool.client.pool_client import NULL
 from vmpool.client.uninstallation import uninstalled_objects, wait_for_deletion
 from vmpool.provider.disks import GIB, Disk, add_disk, own_disks
+from vmpool.provider.power import STARTS, shut_down
 from vmpool.provider.schema import UNKNOWN, State, changed, known, to_fields
 from vmpool.provider.session import Session
 from vmpool.provider.vm_creation import default_sr
@@ -31,12 +32,6 @@ from vmpool.provider.vm_state import (
     wait_for_address,
 )
 
-# The call that makes a VM run, by its power state.
-_STARTS: Final[dict[str, tuple[str, tuple[bool, ...]]]] = {
-    "Halted": ("VM.start", (False, False)),
-    "Suspended": ("VM.resume", (False, False)),
-    "Paused": ("VM.unpause", ()),
-}
 # A host responds with the last one for a SATA or IDE disk.
 _UNPLUG_REFUSALS: Final = ("DEVICE_DETACH_TIMEOUT", "VBD_NOT_UNPLUGGABLE", "OPERATION_NOT_ALLOWED")
 # This pending change ends once the device is attached, or the VM is halted.
@@ -51,7 +46,7 @@ def update_vm(session: Session, ref: str, state: State, plan: State) -> None:
     update.change_fields(changes)
     if goal == HALTED and update.power_state != "Halted":
         update.send()
-        session.run("VM.shutdown", ref)
+        shut_down(session, ref)
     elif goal == RUNNING and update.power_state != "Halted":
         update.send()
         update.start()
@@ -100,7 +95,7 @@ class _Update:
         return str(self.session.call("VM.get_power_state", self.vm))
 
     def start(self) -> None:
-        if start := _STARTS.get(self.power_state):
+        if start := STARTS.get(self.power_state):
             self.session.run(start[0], self.vm, *start[1])
 
     def restart(self) -> None:

@@ -185,6 +185,27 @@ def test_destroy_keeps_foreign_disks_and_backups(stage: Stage, vm: Managed, tmp_
     vm.adopt(stage.uuid("VM", "restored"))
 
 
+@pytest.mark.parametrize(("stop", "is_destroyed"), [("VM.suspend", False), ("VM.pause", True)])
+def test_a_guest_can_save_its_data_before_a_shutdown(
+    stage: Stage, vm: Managed, monkeypatch: pytest.MonkeyPatch, stop: str, is_destroyed: bool
+) -> None:
+    added = json.loads(stage.cli("vm", "add-disk", vm.apply().id, "8MiB", "--json"))["ref"]
+    stage.admin.run(stop, stage.admin.ref("VM", vm.id))
+    states_at_shutdown, run = [], vm.session.run
+
+    def observe(method: str, *parameters: Any) -> str:
+        if "shutdown" in method:
+            states_at_shutdown.append((method, stage.record(vm.id)["power_state"]))
+        return run(method, *parameters)
+
+    monkeypatch.setattr(vm.session, "run", observe)
+    if not is_destroyed:
+        vm.apply(power_state="halted")
+    vm.destroy()
+    stage.admin.run("VDI.destroy", added)
+    assert states_at_shutdown == [("VM.shutdown", "Running")]
+
+
 def test_a_disk_that_is_attached_again_with_another_number_keeps_its_data(
     stage: Stage, vm: Managed
 ) -> None:
