@@ -76,6 +76,8 @@ build_environment() {
     # Without an index, this fails if the lock files lack one of vmpool's requirements.
     "${install[@]}" --no-index "$wheel" build/wheels/*.whl
     rm "$venv"/bin/[Aa]ctivate*
+    # The SBOM would copy the path and hash of a wheel that was built here, which vary.
+    find "$venv" -name direct_url.json -delete
 }
 
 # Scripts, links and configuration files contain the temporary installation path.
@@ -83,7 +85,6 @@ relocate_environment() {
     local root=$1 venv=$1$INSTALL_DIRECTORY/.venv python
     python=$(realpath "$venv/bin/python")
     ln --symbolic --force --relative "$python" "$venv/bin/${python##*/}"
-    find "$venv" -name direct_url.json -delete
     grep --recursive --files-with-matches --binary-files=without-match --fixed-strings "$root" "$venv" |
         xargs --no-run-if-empty sed --in-place "s|$root||g"
     "$python" -m compileall -q -f -j 0 -s "$root" -p / "$venv/lib" "${python%/bin/*}/lib/${python##*/}"
