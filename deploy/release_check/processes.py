@@ -22,7 +22,8 @@ PROJECT: Final = Path(__file__).parents[2]
 POLL_INTERVAL_S: Final = 0.5
 # The time that an interrupted command has for its own teardown.
 GRACE_PERIOD_S: Final = 60
-CLEAN_UP_TIMEOUT_S: Final = 600
+# A step leaves tens of GB, and a disk that discards each freed block can need 30 s per GB.
+CLEAN_UP_TIMEOUT_S: Final = 3_600
 # Variables with these prefixes can deselect or shorten tests, which the results would not show.
 NOT_INHERITED: Final = ("PYTEST_ADDOPTS", "VMPOOL_")
 
