@@ -166,6 +166,19 @@ def _destroy_with_disks(client: PoolClient, vm: str, *, cancels_exports: bool) -
         client.call("VM.destroy", vm)
 
 
+def retry_after_export(client: PoolClient, attempt: Callable[[], None]) -> None:
+    """Call `attempt`. While an earlier export of a disk blocks it, cancel that and try again."""
+
+    def cancel(error: ApiError) -> None:
+        if error.code != "OTHER_OPERATION_IN_PROGRESS" or error.description[3:4] != ["copy"]:
+            raise error
+        _cancel_exports(client, error.description[2])
+
+    retry(
+        attempt, (ApiError,), timeout_s=DELETION_TIMEOUT_S, delay_s=POLL_INTERVAL_S, on_error=cancel
+    )
+
+
 def _cancel_exports(client: PoolClient, vdi: str) -> None:
     with suppress(ApiError):  # The disk or the task is gone, or the deletion waits after all.
         for task, operation in client.call("VDI.get_current_operations", vdi).items():

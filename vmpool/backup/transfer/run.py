@@ -47,7 +47,7 @@ from vmpool.backup.transfer.snapshots import (
     wait_for_snapshot,
 )
 from vmpool.client.api import api
-from vmpool.client.disks import destroy_with_disks
+from vmpool.client.disks import destroy_with_disks, retry_after_export
 from vmpool.client.errors import ApiError, ClientError, Interrupted
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
@@ -255,9 +255,16 @@ def _send_with_next_leader(
 ) -> None:
     """Send a disk, and retry after a leader change, so that the VM's other disks are kept.
 
-    There is only one retry, because the caller also retries the whole backup.
+    There is only one retry, because the caller also retries the whole backup. The old leader may
+    have begun the export without responding, and that export then blocks the next one.
     """
-    retry_on_leader_change(client, partial(send, disk, new_monitor), progress.notify, changes_max=1)
+    first = partial(send, disk, new_monitor)
+    attempts = iter((first, partial(retry_after_export, client, first)))
+
+    def attempt() -> None:
+        next(attempts)()
+
+    retry_on_leader_change(client, attempt, progress.notify, changes_max=1)
 
 
 def _delete_working_snapshots(
