@@ -11,7 +11,6 @@ valid order of them.
 """
 
 import math
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -144,9 +143,9 @@ class _ClientOperations:
         self.created_vms: dict[str, None] = {}
         self._shutdowns: dict[str, list[CallRecord]] = {}
         # Keyed by method and parameters: the start times of the calls with an unknown outcome, and
-        # the number of calls that have succeeded.
+        # the master of each call that has succeeded.
         self._unanswered: dict[str, list[float]] = {}
-        self._successes: Counter[str] = Counter()
+        self._successes: dict[str, list[str]] = {}
         for record in self._calls:
             if record.method.removeprefix("Async.") in SHUTDOWNS:
                 self._shutdowns.setdefault(record.parameters[0], []).append(record)
@@ -231,12 +230,15 @@ class _ClientOperations:
     def _may_be_repeated_result(self, record: CallRecord) -> bool:
         """Count this success, and return whether another client may have got the same result.
 
-        That happens if two clients retry the same call. Each new leader answers one of them,
-        because it cannot know whether an earlier leader's response has arrived.
+        That happens if two clients make the same call after one without a response. Each new leader
+        answers one of them, because it cannot know whether an earlier leader's response has arrived.
         """
-        key = _call_key(record)
-        self._successes[key] += 1
-        return 1 < self._successes[key] <= len(self._unanswered.get(key, ()))
+        unanswered = self._unanswered.get(key := _call_key(record), ())
+        masters = self._successes.setdefault(key, [])
+        masters.append(record.master)
+        if len(masters) == 1 or not unanswered:
+            return False
+        return len(masters) <= len(unanswered) or record.master != masters[-2]
 
     def _overlaps_other_shutdown(self, record: CallRecord) -> bool:
         """Return whether this call is a shutdown that overlaps another one of the same VM."""
