@@ -25,14 +25,14 @@ pytestmark = [needs_browser, pytest.mark.nightly]
 GIB: Final = 1 << 30
 
 
-def assert_host2_offered(page: Any, vm: str, state: str) -> None:
-    """Check that a start lists host2 as degraded, with this CSS state, and does not propose it."""
+def assert_host2_offered(page: Any, vm: str, state: str, proposed: list[str]) -> None:
+    """Check that a start lists host2 as degraded, with this CSS state, and what it proposes."""
     page.get_by_role("link", name=vm).click()
     page.get_by_role("complementary", name=vm).get_by_role("button", name="More").click()
     page.get_by_role("button", name="Start on host").click()
     choice = page.get_by_label("Destination host")
     choice.locator(f"option{state}").filter(has_text="host2 (degraded").wait_for(state="attached")
-    assert choice.locator("option:checked").inner_text().startswith("host1")
+    assert [x.split()[0] for x in choice.locator("option:checked").all_inner_texts()] == proposed
     page.get_by_role("button", name="Cancel", exact=True).click()
 
 
@@ -69,8 +69,8 @@ def test_a_host_that_loses_an_sr_is_degraded_for_the_vms_that_use_it(
         assert not reason.count()
 
         xenapi.VM.hard_shutdown(vms["spared"])
-        assert_host2_offered(page, "waiting", ":disabled")
-        assert_host2_offered(page, "spared", ":enabled")
+        assert_host2_offered(page, "waiting", ":disabled", [])  # Its disk is local to host2.
+        assert_host2_offered(page, "spared", ":enabled", ["host1"])
 
         page.get_by_role("link", name="host2", exact=True).first.click()
         panel = page.get_by_role("complementary", name="host2")
