@@ -184,7 +184,7 @@ def test_an_internal_error_about_one_vm_does_not_stop_the_shutdown_of_a_host(
 ) -> None:
     example = given(*a_pool(1), *runs("bad"), *runs("good"), *runs("first", order=-1))
     example.when_called("host.shutdown", HOST, "shutdown").then_apply()
-    break_for_one_vm(monkeypatch, evacuation_steps, "shutdown")
+    break_for_one_vm(monkeypatch, evacuation_steps, "unpause_and_shut_down")
     finish_operations(example)
     assert busy(example) == ["good"]
 
