@@ -31,7 +31,7 @@ DOUBT: Final = "may not be the newest"
 
 @dataclass(frozen=True, slots=True)
 class NewPool:
-    """A pool that has scanned the store of each schedule. `targets` opens each of them anew."""
+    """A pool that has scanned each schedule's store. The functions in `targets` open the stores."""
 
     client: PoolClient
     targets: dict[str, Callable[[], Store | S3Store]]
