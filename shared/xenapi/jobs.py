@@ -86,7 +86,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         action: SCAN, or the requested action.
         schedule: The name of the backup schedule.
         target: The location of that schedule's backups, or the location to CHECK.
-        has_store: A scan has found or created the schedule's store, so no job may create another.
+        has_store: The pool has recorded the schedule's store, so no job may create another.
         task: The task reference, or "" for a scan.
         vms: Comma-separated VM UUIDs.
         concurrency: The number of VMs that may be backed up concurrently.

@@ -379,7 +379,7 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
     """Yield (job, concurrency limit) for scans of backup targets, then for backup tasks.
 
     Each schedule's target is scanned once per term. A schedule's tasks have the limit 0 until then,
-    because the scan also initializes the target, which two jobs must not do concurrently. A check
+    because the scan may initialize the target, which two jobs must not do concurrently. A check
     does not wait, because its target may replace one that hangs. Afterwards the limit is
     READERS_MAX for read-only actions and 1 for others. A user's read-only jobs beyond
     READERS_PER_USER_MAX per lane have the status WAITING.

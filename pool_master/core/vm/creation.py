@@ -66,9 +66,14 @@ def created_vm(context: Context) -> VmRef:
 
 def vm_of_task(pool: Pool, context: Context) -> VmRef:
     """Return the VM that is the result of the command's task, or "" if there is no result."""
+    return VmRef(result_of_task(pool, context))
+
+
+def result_of_task(pool: Pool, context: Context) -> str:
+    """Return the result of the command's task without its XML-RPC wrapper, or "" if it has none."""
     task = pool.tasks.get(context.task)
     result = "" if task is None else task.result
-    return VmRef(result.removeprefix("<value>").removesuffix("</value>"))
+    return result.removeprefix("<value>").removesuffix("</value>")
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)

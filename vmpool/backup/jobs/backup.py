@@ -81,7 +81,7 @@ StorePoolBackup = Callable[[PoolRecords], bool]
 def run_backup_job(pool: Target, job: BackupTargetJob, store_pool: StorePoolBackup) -> str:
     """Execute a job on a backup target, and return the result for its task.
 
-    The result is the new VM's reference as an XML-RPC value for a restore, and otherwise "". If the
+    The result is "", or an XML-RPC value: the new VM of a restore, or the store of a check. If the
     target is an NFS share, the caller must have mounted it. For an S3 target, the credentials are
     added to this process's environment. So is the pool's HTTP proxy, if the job may run restic.
 
@@ -248,15 +248,23 @@ class BackupWorker:
             api(self.client).VM_backup.report_pool_backup(self.schedule, "")
 
     def _check(self, job: BackupTargetJob) -> str:
-        """Check a target for the schedule, which may not exist yet. A failure raises no alert."""
+        """Check a target for the schedule, which may not exist yet. A failure raises no alert.
+
+        A directory that no schedule uses gets a store, whose ID is the result as an XML-RPC value.
+        In any other directory, the check would compete with the scan of that schedule.
+        """
         (pool,) = api(self.client).pool.get_all()
-        schedule = api(self.client).pool.get_backup_schedules(pool).get(self.schedule, {})
-        is_current = schedule.get("target") == job.target
+        schedules = api(self.client).pool.get_backup_schedules(pool)
+        users = [name for name, each in schedules.items() if each["target"] == job.target]
+        is_current = self.schedule in users
         must_exist = is_current and bool(self._records.fetch())
         self.target.assert_usable(must_exist=must_exist, allow_read_only=job.force)
         if is_current:
             self._assert_store_present(job)
-        return ""
+        if users or not isinstance(self.target, Store):
+            return ""
+        self.target.initialize()
+        return f"<value>{self.target.identity}</value>"
 
     def new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:
         """Return a batch that raises a VM_BACKUP_FAILED alert for each item that fails."""

@@ -27,6 +27,7 @@ from vmpool.backup.targets.target import resolve_target
 from vmpool.backup.targets.view import StoreView
 from vmpool.cli.backup.pool_backups import OnlyTags, OnlyVms, schedule_records
 from vmpool.client.backup_scan import scan_store
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm, confirm_edit
 from vmpool.client.errors import ApiError, ClientError, NotFound, OperationError, UsageError
 from vmpool.client.lookup import backup_owner_id, find
@@ -221,8 +222,9 @@ def _edit_schedule(
     counts = confirm_edit(client, SET_SCHEDULE, pool, changes, name, is_confirmed=is_confirmed)
     is_s3 = changes.get("target", "").startswith("s3:")
     secrets = _secrets_in_environment(terminal) if is_s3 else {}
+    store = ""
     if "target" in changes:
-        _check_target(client, terminal, name, old | changes, secrets=secrets)
+        store = _check_target(client, terminal, name, old | changes, secrets=secrets)
     is_adopting, accepted = bool("target" in changes and (old | changes).get("time")), 0
     if is_adopting:
         owner = Owner(backup_owner_id(client), name)
@@ -232,6 +234,11 @@ def _edit_schedule(
         edit = json.dumps([SET_SCHEDULE, pool, changes, name])
         client.call("pool.set_backup_secrets", name, secrets, [edit])
         terminal.print_note(f"Stored {', '.join(secrets)} from the environment.")
+    elif store:
+        request = Changes()
+        request.add(SET_SCHEDULE, pool, changes, name)
+        request.add("VM_backup.set_store", name, store)
+        request.apply(client)
     else:
         client.call(SET_SCHEDULE, pool, changes, name)
     new = client.call("pool.get_backup_schedules", pool).get(name, {})
@@ -276,11 +283,12 @@ def _secrets_in_environment(terminal: Terminal) -> Settings:
 
 def _check_target(
     client: PoolClient, terminal: Terminal, name: str, settings: Settings, *, secrets: Settings
-) -> None:
+) -> str:
     """Have the leader's machine check the target in the `settings` of the schedule `name`.
 
     A schedule without a time may have a read-only store, from which it can restore. `secrets` are
-    stored only for the duration of the check.
+    stored only for the duration of the check. The result is the ID of the store in a new directory
+    or share, or "". A leader with 0.3.0, which lacks pool.apply_changes, returns none.
 
     Raises:
         OperationError: The target is unusable, or the check took longer than CHECK_TIMEOUT_S.
@@ -305,7 +313,7 @@ def _check_target(
             client.call("pool.set_backup_secrets", CHECK_SECRETS, secrets)
         task = start_task(client, "VM_backup.check_target", target, name, not settings.get("time"))
         try:
-            wait_for_task(client, task, enforce_deadline)
+            return wait_for_task(client, task, enforce_deadline).value
         except ApiError as error:
             if error.code == "BACKUP_FAILED":
                 error.description[-1] = (

@@ -1435,7 +1435,7 @@ scrub operation async VOID schedule:STRING='' VM_uuids:SET/STRING=()
 scan operation async VOID schedule:STRING='' VM_uuids:SET/STRING=()
 take_over operation async VOID schedule:STRING=''
 back_up_pool operation async VOID schedule:STRING=''
-check_target operation async VOID target:STRING schedule:STRING='' allow_read_only:BOOL=False
+check_target operation async STRING target:STRING schedule:STRING='' allow_read_only:BOOL=False
 report_scrub command async VOID uuid:STRING schedule:STRING=''
 introduce command async VOID uuid:STRING name_label:STRING backups:MAP/STRING/ENUM/backup_state schedule:STRING='' details:MAP/STRING/MAP/STRING/STRING={}
 set_store command async,combinable VOID schedule:STRING store:STRING

@@ -46,7 +46,7 @@ from pool_master.core.state.protection.backup import (
     VmBackup,
 )
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.vm.creation import vm_of_task
+from pool_master.core.vm.creation import result_of_task, vm_of_task
 from pool_master.core.vm.working_snapshots import is_backing_up, is_in_backup_schedule
 from shared.backup.deletion import ChangeRefused, assert_owned, select_deletions
 from shared.backup.restore_points import parse_restore_points
@@ -359,7 +359,7 @@ def back_up_pool(pool: Pool, context: Context, schedule: str = "") -> list[ev.Ev
     return _accept_job(pool, context, BackupAction.POOL, schedule or _default_schedule(pool), ())
 
 
-@call(operation, role=Role.POOL_OPERATOR)
+@call(operation, role=Role.POOL_OPERATOR, result=result_of_task)
 def check_target(
     pool: Pool, context: Context, target: str, schedule: str = "", *, allow_read_only: bool = False
 ) -> list[ev.Event]:
@@ -370,6 +370,10 @@ def check_target(
     repository is created, and the backup secrets named vmpool-target-check override the schedule's.
     Cancel the task if the target does not respond. If the target is unusable, the task fails with
     BACKUP_FAILED, and no alert is raised.
+
+    For a directory or share that no schedule uses, a missing store is created, and the result is the
+    store's identity. Otherwise the result is empty. Pass the identity to VM_backup.set_store, in the
+    same pool.apply_changes that sets the schedule's target.
     """
     validate_schedule_name(schedule)
     if len(target) > PATH_CHARACTERS_MAX:
@@ -464,8 +468,8 @@ def introduce(
 def set_store(pool: Pool, schedule: str, store: str) -> list[ev.Event]:
     """Record the identity (a UUID) of the store at a schedule's target.
 
-    The pool deletes the snapshots that are named after this store when the schedule no longer needs
-    them.
+    From then on, a job fails instead of creating a store in the schedule's directory. The pool
+    deletes the snapshots that are named after this store when the schedule no longer needs them.
     """
     validate(store, is_uuid, "store")
     scheduled = pool.record.schedules.get(schedule)

@@ -99,7 +99,8 @@ def set_backup_schedule(
     Settings that the map omits keep their values, and an empty value clears `time`, `days` or a
     list. The pool deletes the working snapshots that the schedule no longer needs.
     preview_set_backup_schedule counts the backups that a change would delete. The target is not
-    accessed; VM_backup.check_target tests it.
+    accessed. VM_backup.check_target tests it, and creates its store. Unless that store is recorded
+    with the schedule, the first leader that can write to the directory creates one, mounted or not.
     """
     schedule = schedule_after_edit(pool, value, name)
     if schedule == settings_of(self, name):

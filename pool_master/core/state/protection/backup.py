@@ -80,7 +80,7 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
         due: when its backups were last due; initially when it was set.
         scanned_in: the term of the last leader whose machine has scanned the target for backups.
         store: the ID of the backup store at the target, which names the working snapshots; empty
-            until the first scan.
+            until a client or a scan has reported it.
         scrub_started: when its last scrub began.
         vms_changed_at: the sequence number at which a VM with backups was last deleted or has
             returned; 0 once a scan has told the store.
