@@ -1,1 +1,1 @@
-import"./chunk-WOTSY6CP.js";
+import"./chunk-DMWDPHSQ.js";

@@ -45,18 +45,19 @@ const CHECK_TIMEOUT_S = 60;
 /**
  * Have the leader's machine check that it can use the target of the schedule `name`, and reject with an ApiError if it
  * cannot. A schedule without a time may have a read-only store. `secrets` are stored only during the check.
+ * The result is the ID of the store in a new directory or share, or "".
  */
 async function checkTarget(
   { target = "", time }: Schedule,
   name: string,
   secrets: Record<string, string>,
-): Promise<void> {
+): Promise<string> {
   const hasSecrets = Object.keys(secrets).length > 0;
   try {
     if (hasSecrets) await call("pool.set_backup_secrets", CHECK_SECRETS, secrets);
     const task = await call("Async.VM_backup.check_target", target, name, !time);
-    const hasFinished = waitForTask(task).then(() => true);
-    if (await Promise.race([hasFinished, sleep(CHECK_TIMEOUT_S * 1000)])) return;
+    const store = await Promise.race([waitForTask(task), sleep(CHECK_TIMEOUT_S * 1000)]);
+    if (typeof store === "string") return store;
     void call("task.cancel", task).catch(() => undefined);
     throw new ApiError("BACKUP_FAILED", [
       `The leader's machine has not finished checking ${target} within ${CHECK_TIMEOUT_S} s. ` +
@@ -125,9 +126,10 @@ export function ScheduleForm({
     const update = { target: saved.target ?? targetId, ...changes };
     if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))
       return;
+    let store = "";
     if (changes.target || Object.keys(secrets).length > 0) {
       isChecking.value = true;
-      await guardUnload(checkTarget(formValues, scheduleName, secrets)).finally(
+      store = await guardUnload(checkTarget(formValues, scheduleName, secrets)).finally(
         () => (isChecking.value = false),
       );
       if (!form.isConnected) return; // the user has cancelled the dialog meanwhile
@@ -145,6 +147,7 @@ export function ScheduleForm({
     const request = new Changes();
     request.expect("pool", pool.value!.ref, `backup_schedules:${scheduleName}`, current);
     request.add("pool.set_backup_schedule", pool.value!.ref, update, scheduleName);
+    if (store) request.add("VM_backup.set_store", scheduleName, store);
     await (Object.keys(secrets).length > 0
       ? call("pool.set_backup_secrets", scheduleName, secrets, ...request.parameters)
       : request.send());

@@ -983,7 +983,7 @@ export interface Methods {
   "VM_backup.scan": [[schedule?: string, VM_uuids?: ReadonlyArray<string>], void, true];
   "VM_backup.take_over": [[schedule?: string], void, true];
   "VM_backup.back_up_pool": [[schedule?: string], void, true];
-  "VM_backup.check_target": [[target: string, schedule?: string, allow_read_only?: boolean], void,
+  "VM_backup.check_target": [[target: string, schedule?: string, allow_read_only?: boolean], string,
     true];
   "VM_backup.report_scrub": [[uuid: string, schedule?: string], void, true];
   "VM_backup.introduce": [[uuid: string, name_label: string, backups: Record<string,

@@ -1,0 +1,1 @@
+import{D as t,L as o,M as r,X as n,ra as s,y as e}from"./chunk-DMWDPHSQ.js";var i=3e4;function _(){let u=s(()=>t("pool.get_next_runs"),[JSON.stringify(n.value?.backup_schedules),r.vmss.value,e.value],i),c=Object.entries(!o.value&&u||{});return new Map(c.map(([p,a])=>[p,new Date(a)]))}export{_ as a};

@@ -1,1 +1,0 @@
-import{ya as n}from"./chunk-WOTSY6CP.js";function a(e){return n("label",{title:e.disabledReason,children:[e.label,n("input",{type:"number",name:e.name,defaultValue:String(Number(e.value.toFixed(2))),min:e.min,max:e.max,step:e.step??"any",readOnly:!!e.disabledReason,required:!0})]})}export{a};

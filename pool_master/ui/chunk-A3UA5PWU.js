@@ -1,1 +1,0 @@
-import{na as t,ya as o}from"./chunk-WOTSY6CP.js";var m=10;function e({vms:r}){return r.length>0?o("p",{children:o("strong",{children:t(r,m)})}):null}export{e as a};

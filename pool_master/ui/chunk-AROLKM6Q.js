@@ -1,0 +1,1 @@
+import{b as e,c as i,la as m,ya as t}from"./chunk-DMWDPHSQ.js";function C({items:n,count:r}){let[o,l]=i(r);return t(e,{children:[n.slice(0,o),n.length>o&&t("li",{children:t("button",{type:"button",onClick:()=>l(10*o),children:["Show more (",m(n.length-o),")"]})})]})}export{C as a};

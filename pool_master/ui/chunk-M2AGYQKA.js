@@ -1,0 +1,1 @@
+import{D as n,X as r,ra as o,y as e}from"./chunk-DMWDPHSQ.js";function s(){return o(async()=>Object.entries(await n("pool.get_alert_channels")).map(([t,l])=>({...l,name:t})),[JSON.stringify(r.value?.other_config),e.value])}export{s as a};

@@ -1,0 +1,1 @@
+import{c as t}from"./chunk-45VMDQNN.js";import{Zb as n}from"./chunk-DMWDPHSQ.js";async function f(a,{ref:r,name_label:e}){let o={label:"Name",value:e};await n({title:e?`Rename ${e}`:"Set name",confirmLabel:"Rename",text:o,run:i=>t(m=>m.set(a,r,"name_label",e,i.text)).send()})}export{f as a};

@@ -1,1 +1,0 @@
-import{N as o,P as d,Q as i,d as t,tb as s}from"./chunk-WOTSY6CP.js";var r=new Set;function n(e){t(()=>{!o.value||r.has(e)||(r.add(e),i(e,[...d.keys()]).catch(f=>s("Load the devices of snapshots",f)).finally(()=>r.delete(e)))},[o.value])}export{n as a};

@@ -1,1 +1,0 @@
-import{c as t}from"./chunk-SKXDSBPE.js";import{Zb as n}from"./chunk-WOTSY6CP.js";async function f(a,{ref:r,name_label:e}){let o={label:"Name",value:e};await n({title:e?`Rename ${e}`:"Set name",confirmLabel:"Rename",text:o,run:i=>t(m=>m.set(a,r,"name_label",e,i.text)).send()})}export{f as a};

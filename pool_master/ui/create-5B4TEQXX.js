@@ -1,0 +1,1 @@
+import{a as o,b as r,c as m}from"./chunk-JEMWO6CR.js";import"./chunk-2XCAZHMK.js";import"./chunk-SRCW6RN4.js";import"./chunk-45VMDQNN.js";import"./chunk-VGJY4VCZ.js";import"./chunk-TWFDG5O5.js";import"./chunk-RLKLB2XO.js";import"./chunk-DMWDPHSQ.js";export{o as CreateVm,m as images,r as isos};

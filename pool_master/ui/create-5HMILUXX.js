@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-G2D4X56J.js";import"./chunk-Q3OQFOSM.js";import"./chunk-3OC777AK.js";import"./chunk-SKXDSBPE.js";import"./chunk-YUX6ML6G.js";import"./chunk-SLYG3HXB.js";import"./chunk-XNVYY3CL.js";import"./chunk-WOTSY6CP.js";export{o as CreateVm,m as images,r as isos};

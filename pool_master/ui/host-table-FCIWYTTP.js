@@ -1,0 +1,1 @@
+import{a as o}from"./chunk-POMGICFU.js";import"./chunk-RFJIH2HF.js";import"./chunk-3TLIERZF.js";import"./chunk-76GMZCXK.js";import"./chunk-A23Q2TER.js";import"./chunk-HGGETEO3.js";import"./chunk-DMWDPHSQ.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-KBOXLA7V.js";import"./chunk-QVX3GRQZ.js";import"./chunk-WRCOVEUJ.js";import"./chunk-76GMZCXK.js";import"./chunk-JU2Z4BFG.js";import"./chunk-HGGETEO3.js";import"./chunk-WOTSY6CP.js";export{o as HostTable};

@@ -1,0 +1,1 @@
+import{c as o,d as r,e as m,f as p}from"./chunk-RUAOMJNR.js";import"./chunk-SRRMLEEM.js";import"./chunk-NOICUPNB.js";import"./chunk-VGJY4VCZ.js";import"./chunk-TWFDG5O5.js";import"./chunk-DMWDPHSQ.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

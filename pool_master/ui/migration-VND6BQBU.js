@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-C6POYJLF.js";import"./chunk-A3UA5PWU.js";import"./chunk-5DCCTLMN.js";import"./chunk-YUX6ML6G.js";import"./chunk-SLYG3HXB.js";import"./chunk-WOTSY6CP.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
