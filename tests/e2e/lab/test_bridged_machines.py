@@ -1,7 +1,6 @@
 """`vmpool network bridge` with each network manager, and after a power cut."""
 
 import re
-import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -51,11 +50,6 @@ class MachineWithEachWay(BootedMachine):
         self.command("sh", "-ec", f"{settings}; {WAYS[way]}")
         until(lambda: self.has_address("eth0"), what=f"{way} has set up eth0")
 
-    def outside(self, *command: str, text: str = "") -> None:
-        """Run a command of the tests in its network."""
-        inside = ["nsenter", f"--net={self._netns}", *command]
-        subprocess.run(inside, input=text, text=True, check=True, capture_output=True)
-
     def has_address(self, interface: str) -> bool:
         # Unlike "dev", "label" does not fail for an interface that has yet to be created.
         shown = self.command("ip", "-4", "-o", "address", "show", "label", interface)
@@ -64,8 +58,8 @@ class MachineWithEachWay(BootedMachine):
     def cut_power(self) -> None:
         """Stop it; the kernel forgets what it knew of its network, but keeps the cable."""
         self.stop()
-        self.outside("ip", "link", "delete", "br0")
-        self.outside("ip", "address", "flush", "dev", "eth0")
+        self.in_network("ip", "link", "delete", "br0").check_returncode()
+        self.in_network("ip", "address", "flush", "dev", "eth0").check_returncode()
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -77,13 +71,13 @@ def test_a_machine_keeps_its_address_on_the_bridge_or_rolls_back(
         machine.install(package)
         machine.set_up_by(way)
 
-        machine.outside("nft", "-f", "-", text=DEAF)
+        machine.command("nft", DEAF)
         refused = machine.run("network", "bridge")
         assert "no neighbour responded on br0" in refused.stderr
         assert machine.has_address("eth0")
         assert "br0" not in machine.command("ip", "link")
 
-        machine.outside("nft", "delete", "table", "arp", "deaf")
+        machine.command("nft", "delete table arp deaf")
         machine.vmpool("network", "bridge")
         assert machine.has_address("br0")
         machine.cut_power()
