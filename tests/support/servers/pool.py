@@ -147,9 +147,14 @@ class ServerPool:
         _copy_directory(self.directory / "native/checkpoint", self.native.changes)
         _copy_directory(self.directory / "stamps.checkpoint", self._stamps)
         # The share is not restored from a copy, which would invalidate the servers' file handles.
-        retained = (self.directory / "share.checkpoint").read_text().splitlines()
-        for name in self._shared_files() - set(retained):
+        retained = {*(self.directory / "share.checkpoint").read_text().splitlines()}
+        present = self._shared_files()
+        for name in present - retained:
             Path(name).unlink()
+        # A generation is the name of an empty file. A later one would prove that the log is rewound.
+        for path in map(Path, retained - present):
+            if path.parent.name == GENERATION_SUBDIRECTORY:
+                path.touch()
         self.native.start(image)
         self._update_master()
         self.native.restart_master()
@@ -157,8 +162,7 @@ class ServerPool:
             server.restore()
 
     def _shared_files(self) -> set[str]:
-        files = (path for path in self.share.rglob("*") if not path.is_dir())
-        return {str(path) for path in files if path.parent.name != GENERATION_SUBDIRECTORY}
+        return {str(path) for path in self.share.rglob("*") if not path.is_dir()}
 
     def _update(self) -> bool:
         """Run all machines with the checkout's code. Return whether a host's services restarted."""
