@@ -259,7 +259,7 @@ class FrameFilter:
             async with asyncio.timeout(LIBVIRT_TIMEOUT_S):
                 found = await self._read_taps()
         except (TimeoutError, HypervisorUnavailable, XenApiError) as error:
-            log.warning("frame_filter.taps_not_read", why=str(error))
+            log.warning("frame_filter.taps_not_read", why=repr(error))
             return False
         taps = {x.index: found.get(x.name) for x in links.values() if x.is_tap or x.name in found}
         self._known_ports = ports

@@ -96,7 +96,7 @@ class ReplicaTransfers:
         try:
             await self._transfer(source, target)
         except (TransferBroken, TimeoutError) as error:
-            log.warning("copy.broken", task=task, why=str(error))
+            log.warning("copy.broken", task=task, why=repr(error))
             for disk in (source, target):
                 await disk.end(is_complete=False)
         # Stay alive until the result is logged, so that `run` does not start the transfer again.
