@@ -207,6 +207,9 @@ class PoolClient:
     def next_events(self, classes: list[str], token: str, seconds: float) -> Any:
         """Call `event.from`, which waits up to `seconds` for events, and return its result.
 
+        A rewound log or a change of the user's grants invalidates `token`. The result then has all
+        objects, as for the empty token, and the key "is_reset".
+
         Raises:
             ApiError: The pool returned an error.
             Unreachable: The connection failed, or the response is more than RESPONSE_MARGIN_S
@@ -216,6 +219,10 @@ class PoolClient:
             self._session.set_timeout(seconds + RESPONSE_MARGIN_S)
         try:
             return self.call("event.from", classes, token, seconds)
+        except ApiError as error:
+            if error.code != "EVENTS_LOST":
+                raise
+            return self.next_events(classes, "", seconds) | {"is_reset": True}
         finally:
             if self._session is not None:
                 self._session.set_timeout(self._response_timeout_s)

@@ -123,7 +123,7 @@ def wait_for_task(
     token, record = "", None
     while record is None or record["status"] in {"pending", "cancelling"}:
         batch = _next_task_events(client, task, token, meter)
-        token = batch["token"]
+        token, record = batch["token"], None if "is_reset" in batch else record
         on_poll()
         if on_stall is not None and not batch["events"]:
             on_stall()
