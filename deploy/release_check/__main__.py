@@ -27,7 +27,7 @@ EXIT_INTERRUPTED: Final = 130
 
 def main(argv: Sequence[str], root: Path = PROJECT, gate: Suite = GATE, slow: Suite = SLOW) -> int:
     """Run the command line `argv` for the project in `root`, and return the exit code."""
-    arguments = _parser().parse_args(argv)
+    arguments = _parser().parse_intermixed_args(argv)
     suite = slow if arguments.slow else gate
     names = [name.rstrip("/") for name in arguments.names]
     paths = [name for name in names if "/" in name]
