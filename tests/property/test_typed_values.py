@@ -21,7 +21,7 @@ from vmpool.client.output.sizes import parse_rate, parse_size, parse_time
 NOW = datetime(2027, 1, 5, tzinfo=UTC)
 SPACES = st.sampled_from(["", " ", "\u00a0"])
 CASES = st.sampled_from([str, str.lower, str.upper])
-quick = settings(derandomize=True, max_examples=100)
+quick = settings(max_examples=100)
 
 
 @quick
