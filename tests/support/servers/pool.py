@@ -242,6 +242,15 @@ class ServerPool:
         except ClientError:
             return False
 
+    def _agents_respond(self) -> bool:
+        try:
+            with self.client() as client:
+                for host in client.call("host.get_all"):
+                    client.call("host.get_server_certificate", host)
+        except ClientError:
+            return False
+        return True
+
     def wait_until_ready(self) -> None:
         """Wait until both servers are live hosts that can use the shared storage."""
 
@@ -255,6 +264,8 @@ class ServerPool:
 
         until(self._master_responds, what="the master responds", timeout_s=OPERATION_TIMEOUT_S)
         until(is_ready, what="the hosts are ready", timeout_s=BOOT_TIMEOUT_S, interval_min_s=2)
+        # A host stays live while its agent restarts.
+        until(self._agents_respond, what="the agents respond", timeout_s=BOOT_TIMEOUT_S)
 
     @contextmanager
     def client(self) -> Iterator[PoolClient]:
