@@ -220,7 +220,7 @@ class PoolClient:
         try:
             return self.call("event.from", classes, token, seconds)
         except ApiError as error:
-            if error.code != "EVENTS_LOST":
+            if error.code != "EVENTS_LOST" or not token:
                 raise
             return self.next_events(classes, "", seconds) | {"is_reset": True}
         finally:
